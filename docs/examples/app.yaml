@@ -1,4 +1,4 @@
-# An application of three Deployments. Try it: weft lab --policy app.yaml --policy db-policy.yaml
+# An application of three Deployments. Try it: weft lab --policy app.yaml db-policy.yaml
 apiVersion: apps/v1
 kind: Deployment
 metadata: {name: web}

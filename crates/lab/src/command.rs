@@ -100,9 +100,9 @@ struct BuildArgs {
     /// Give the routers a password, so that they encrypt what pods send to other nodes
     #[arg(long)]
     encrypt: bool,
-    /// Enforce the network policies in this file, and show who reaches whom. The lab gets the pods
-    /// of the file's Deployments and other workloads, or else of its selectors. Can be repeated
-    #[arg(long, value_name = "FILE")]
+    /// Enforce the network policies in these files or directories, and show who reaches whom. The
+    /// lab gets the pods of their Deployments, other workloads and selectors. - is standard input
+    #[arg(long, value_name = "FILE", num_args = 1..)]
     policy: Vec<PathBuf>,
     /// Log level of the routers, as in `weft run`; the ends of their logs are shown after a failure
     #[arg(long, value_name = "LEVEL")]
@@ -324,7 +324,16 @@ fn execute(exec: &ExecArgs) -> anyhow::Result<ExitCode> {
         .chain(layout.pods().map(|pod| (pod.name, pod.netns)))
         .chain([("underlay".to_owned(), layout.underlay_netns())])
         .collect();
-    let named = |name: &String, netns: &String| [name, netns].contains(&&exec.place);
+    // Policies know a pod by the name in its manifest.
+    let of_manifest = state.pods.iter().find(|pod| {
+        let mut identity = pod.identity.iter();
+        identity.any(|one| one.name == exec.place || one.to_string() == exec.place)
+    });
+    let is_own = places.iter().any(|(name, _)| *name == exec.place);
+    let place = of_manifest
+        .filter(|_| !is_own)
+        .map_or(&exec.place, |pod| &pod.name);
+    let named = |name: &String, netns: &String| [name, netns].contains(&place);
     let Some((_, netns)) = places.iter().find(|(name, netns)| named(name, netns)) else {
         let names: Vec<_> = places.iter().map(|(name, _)| name.as_str()).collect();
         bail!(
@@ -461,7 +470,11 @@ impl BuildArgs {
         interrupt: &Interrupt,
         progress: &mut Progress,
     ) -> anyhow::Result<World> {
-        let mut world = World::build(&self.options(detached)?, interrupt, progress)?;
+        let options = self.options(detached)?;
+        for note in options.policies.iter().flat_map(|policies| &policies.notes) {
+            progress.note(note);
+        }
+        let mut world = World::build(&options, interrupt, progress)?;
         let hop = match self.datapath.as_str() {
             _ if self.encrypt => None,
             "auto" | "vxlan" => Some(NextHop::Vxlan),

@@ -2,17 +2,16 @@
 
 use std::collections::{BTreeMap, HashSet};
 use std::fs;
-use std::io::Read as _;
 use std::net::{IpAddr, SocketAddr};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
-use anyhow::{Context, bail};
+use anyhow::Context;
 use control::{PORT_LABEL, PolicyQuestion};
-use policy::{MAX_TEXT, Protocol};
+use policy::Protocol;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use self::examples::Policies;
+use self::examples::{Namespaces, Policies};
 use super::layout::{Layout, MAX_NODES, MAX_PODS, PodLayout};
 use super::probe::arrivals::{self, Attempt};
 use super::probe::reach::{self, Service};
@@ -21,12 +20,15 @@ use super::table::{Align, Table};
 use super::world::{Pod, World};
 
 mod examples;
+mod files;
 #[cfg(test)]
 mod tests;
 mod workloads;
 
 /// The namespace of the lab's usual pods.
 const NAMESPACE: &str = "lab";
+/// The file with the namespaces that the lab adds.
+const GENERATED: &str = "lab-namespaces";
 /// The port of a pod whose manifest names none.
 const DEFAULT_PORT: u16 = 80;
 /// The most pods of a lab.
@@ -37,8 +39,10 @@ const MAX_IDENTITIES: usize = MAX_NODES as usize * MAX_PODS as usize;
 pub struct PolicyFile {
     /// The pods of the lab. Without any, it has its usual ones.
     pub pods: Vec<Identity>,
-    /// The policies and namespaces.
-    manifests: Vec<Value>,
+    /// What the user should know about the manifests.
+    pub(super) notes: Vec<String>,
+    /// The texts, by their names without an extension.
+    files: BTreeMap<String, String>,
 }
 
 /// Who a pod is for policies.
@@ -111,44 +115,63 @@ impl Matrix {
 }
 
 impl PolicyFile {
-    /// Reads manifests as `kubectl apply` takes them.
+    /// Reads manifests as `kubectl apply` takes them: from files, directories or `-`.
     ///
     /// # Errors
     /// A file cannot be read, is too large or is not YAML, or a workload is invalid.
     pub fn read(paths: &[impl AsRef<Path>]) -> anyhow::Result<Self> {
-        let mut manifests = Vec::new();
+        let (mut files, mut manifests) = (BTreeMap::new(), Vec::new());
         for path in paths {
-            manifests.extend(documents(path.as_ref())?);
+            for path in files::in_place(path.as_ref())? {
+                let (text, documents) = files::read(&path)?;
+                manifests.extend(documents);
+                let stem = path.file_stem().unwrap_or_default().to_string_lossy();
+                let stem = Some(policy::nearest_namespace(&stem)).filter(|stem| !stem.is_empty());
+                let is_used = |name: &str| name == GENERATED || files.contains_key(name);
+                files.insert(
+                    unused_name(stem.as_deref().unwrap_or("input"), is_used),
+                    text,
+                );
+            }
         }
-        Self::of(manifests)
+        let mut all = Self::of(&manifests)?;
+        all.files.extend(files);
+        Ok(all)
     }
 
-    fn of(mut manifests: Vec<Value>) -> anyhow::Result<Self> {
-        let mut pods = workloads::pods(&manifests)?;
-        manifests.retain(|manifest| !policy::is_unrelated(manifest));
-        let policies = Policies::of(&manifests);
-        if pods.is_empty() && !policies.cover(NAMESPACE) {
-            pods = policies.examples(&mut manifests);
+    fn of(manifests: &[Value]) -> anyhow::Result<Self> {
+        let (mut pods, policies) = (workloads::pods(manifests)?, Policies::of(manifests));
+        let mut namespaces = Namespaces::of(manifests);
+        let has_servers = pods.iter().any(|pod| !pod.ports.is_empty());
+        let mut notes = workloads::notes(manifests);
+        if !pods.is_empty() || !policies.cover(NAMESPACE) {
+            let has_workloads = manifests.iter().any(workloads::is_workload);
+            policies.add_examples(&mut pods, &mut namespaces, has_workloads);
+            notes.extend(policies.without_pods(&pods, &namespaces));
         }
-        if pods.iter().all(|pod| pod.ports.is_empty()) {
-            for pod in &mut pods {
+        for pod in pods.iter_mut().filter(|pod| pod.ports.is_empty()) {
+            if !has_servers || policies.select(pod, &namespaces) {
                 policies.add_ports(pod);
             }
         }
-        Ok(Self { pods, manifests })
+        let generated = namespaces
+            .generated()
+            .map(|text| (GENERATED.to_owned(), text));
+        Ok(Self {
+            pods,
+            notes,
+            files: generated.into_iter().collect(),
+        })
     }
 
-    /// Writes the policies where routers read them. Returns the directory.
-    pub(super) fn write(&self, layout: &Layout) -> anyhow::Result<PathBuf> {
+    /// Writes the files where routers read them. Those skip what is no policy or namespace.
+    pub(super) fn write(&self, layout: &Layout) -> anyhow::Result<()> {
         let directory = layout.dir().join("policies");
         fs::create_dir_all(&directory)?;
-        for (number, manifest) in self.manifests.iter().enumerate() {
-            fs::write(
-                directory.join(format!("{number}.json")),
-                serde_json::to_vec(manifest)?,
-            )?;
+        for (name, text) in &self.files {
+            fs::write(directory.join(format!("{name}.yaml")), text)?;
         }
-        Ok(directory)
+        Ok(())
     }
 
     /// Who a pod of the lab is. `None` if the lab does not need it.
@@ -218,21 +241,6 @@ fn unused_name(base: &str, is_used: impl Fn(&str) -> bool) -> String {
         name = format!("{base}-{number}");
     }
     name
-}
-
-fn documents(path: &Path) -> anyhow::Result<Vec<Value>> {
-    let mut text = Vec::new();
-    fs::File::open(path)
-        .and_then(|file| file.take(MAX_TEXT as u64 + 1).read_to_end(&mut text))
-        .with_context(|| format!("cannot read {}", path.display()))?;
-    if text.len() > MAX_TEXT {
-        bail!(
-            "{} has more than {MAX_TEXT} bytes: use a smaller file",
-            path.display()
-        );
-    }
-    policy::documents(&policy::text(&text))
-        .with_context(|| format!("{} is not valid YAML", path.display()))
 }
 
 impl std::fmt::Display for Identity {
@@ -392,20 +400,7 @@ pub(super) fn render(matrix: &Matrix) -> String {
         legend.render(2),
         table.render(2)
     );
-    let denied: Vec<_> = matrix
-        .connections
-        .iter()
-        .filter(|one| !one.reached)
-        .collect();
-    if !denied.is_empty() {
-        text += "\nWhy not:\n\n";
-    }
-    for one in denied {
-        text += &format!(
-            "  {} to {} {}\n    {}\n",
-            one.from, one.to, one.port, one.reason
-        );
-    }
+    text += &reasons(matrix);
     for one in matrix.wrong() {
         let (verdict, result) = match one.allowed {
             true => ("allows", "there was no answer"),
@@ -420,11 +415,34 @@ pub(super) fn render(matrix: &Matrix) -> String {
         text += &format!("\nPROBLEM: {problem}\n");
     }
     if matrix.connections.is_empty() {
-        text += "\nThere is nothing to connect to: add a second workload, or a Service.\n";
+        text += "\nThere is nothing to connect to: add a second workload, or a policy.\n";
     } else if matrix.connections.iter().all(|one| one.no_policy) {
-        text += "\nNo policy applies to these pods: compare its namespace and podSelector with theirs.\n";
+        text += "\nNo policy applies to these connections.\n";
     } else if matrix.ok {
         text += "\nOK: the kernel did what the policies say.\n";
+    }
+    text
+}
+
+/// The denied connections by their reason, with a line for each pair of pods.
+fn reasons(matrix: &Matrix) -> String {
+    let mut reasons = BTreeMap::<_, BTreeMap<_, Vec<&str>>>::new();
+    for one in matrix.connections.iter().filter(|one| !one.reached) {
+        let pairs = reasons.entry(&one.reason).or_default();
+        pairs
+            .entry((&one.from, &one.to))
+            .or_default()
+            .push(&one.port);
+    }
+    let mut text = String::new();
+    if !reasons.is_empty() {
+        text += "\nWhy not:\n";
+    }
+    for (reason, pairs) in reasons {
+        text += &format!("\n  {reason}:\n");
+        for ((from, to), ports) in pairs {
+            text += &format!("    {from} to {to} {}\n", ports.join(", "));
+        }
     }
     text
 }

@@ -411,7 +411,7 @@ fn policies_are_tried_with_the_manifests_of_a_tutorial() {
     };
 
     assert_eq!(
-        denied(&["--policy", &app, "--policy", &policy]),
+        denied(&["--policy", &app, &policy]),
         ["default/web default/db tcp/5432"]
     );
     let alone = denied(&["--policy", &policy]);
@@ -453,6 +453,11 @@ fn policies_are_tried_with_named_ports() {
         page.contains("Who reaches whom") && page.contains("OK: the kernel did"),
         "{page}"
     );
+
+    for place in ["a", "default/b"] {
+        let saved = ["lab", "exec", place, "--", "ls", "/run/weft-lab/policies"];
+        assert_eq!(text(&weft(&saved).stdout), "policy.yaml\n");
+    }
 
     let show = weft(&["lab", "show", "--json"]);
     assert!(show.status.success(), "{}", text(&show.stderr));

@@ -1,14 +1,14 @@
-//! Pods for policies that come without any: one for each selector, and two strangers.
+//! The pods that policies need and the manifests lack: one for each selector, and two strangers.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use policy::{
-    ClusterPolicy, Labels, NAMESPACE_NAME, Namespaces, NetworkPolicy, Operator, Peer, PodSelector,
-    Port, Protocol, Rule, Selector,
+    ClusterPolicy, Labels, NAMESPACE_NAME, NetworkPolicy, Operator, Peer, PodSelector, Port,
+    Protocol, Rule, Selector,
 };
 use serde_json::{Value, json};
 
-use super::{DEFAULT_PORT, Identity, MAX_IDENTITIES};
+use super::{DEFAULT_PORT, Identity, MAX_IDENTITIES, unused_name};
 
 /// The name of a pod without labels, and of a namespace that no policy names.
 const STRANGER: &str = "other";
@@ -18,33 +18,34 @@ const FIRST_NAMED_PORT: u16 = 50_000;
 /// The valid policies among manifests. The routers report the others.
 #[derive(Debug, Default)]
 pub(super) struct Policies {
-    subjects: Vec<PodSelector>,
+    /// The pods that each selects, with its kind and name.
+    subjects: Vec<(PodSelector, String)>,
     rules: Vec<Rule>,
 }
 
 impl Policies {
     pub(super) fn of(manifests: &[Value]) -> Self {
         let mut all = Self::default();
-        for manifest in manifests.iter().cloned() {
-            let is = |kind: &str| {
-                let written = manifest["kind"].as_str().unwrap_or_default();
-                written.trim().eq_ignore_ascii_case(kind)
-            };
-            if is("NetworkPolicy") {
-                if let Ok(policy) = NetworkPolicy::try_from(manifest) {
-                    let rules = policy.ingress.into_iter().chain(policy.egress);
-                    all.rules.extend(rules.flatten());
-                    all.subjects.push(PodSelector {
-                        namespaces: Namespaces::Named(policy.namespace),
-                        pods: policy.pods,
-                    });
-                }
-            } else if is("ClusterNetworkPolicy")
-                && let Ok(policy) = ClusterPolicy::try_from(manifest)
+        for manifest in manifests {
+            let kind = manifest["kind"].as_str().unwrap_or_default().trim();
+            if kind.eq_ignore_ascii_case("NetworkPolicy")
+                && let Ok(policy) = NetworkPolicy::try_from(manifest.clone())
+            {
+                let rules = policy.ingress.into_iter().chain(policy.egress);
+                all.rules.extend(rules.flatten());
+                let name = format!("NetworkPolicy {}/{}", policy.namespace, policy.name);
+                let subject = PodSelector {
+                    namespaces: policy::Namespaces::Named(policy.namespace),
+                    pods: policy.pods,
+                };
+                all.subjects.push((subject, name));
+            } else if kind.eq_ignore_ascii_case("ClusterNetworkPolicy")
+                && let Ok(policy) = ClusterPolicy::try_from(manifest.clone())
             {
                 let rules = policy.ingress.into_iter().chain(policy.egress);
                 all.rules.extend(rules.map(|rule| rule.rule));
-                all.subjects.push(policy.subject);
+                let name = format!("ClusterNetworkPolicy {}", policy.name);
+                all.subjects.push((policy.subject, name));
             }
         }
         all
@@ -52,11 +53,22 @@ impl Policies {
 
     /// Whether a policy applies to pods in this namespace, which has no labels but its name.
     pub(super) fn cover(&self, namespace: &str) -> bool {
-        let labels = Labels::from([(NAMESPACE_NAME.to_owned(), namespace.to_owned())]);
-        self.subjects.iter().any(|one| match &one.namespaces {
-            Namespaces::Named(name) => name == namespace,
-            Namespaces::Labelled(selector) => selector.matches(&labels),
-        })
+        let mut subjects = self.subjects.iter();
+        subjects.any(|(subject, _)| Namespaces::default().is_inside(subject, namespace))
+    }
+
+    /// Whether a policy selects the pod.
+    pub(super) fn select(&self, pod: &Identity, namespaces: &Namespaces) -> bool {
+        let mut subjects = self.subjects.iter();
+        subjects.any(|(subject, _)| namespaces.selects(subject, pod))
+    }
+
+    /// A note for each policy that selects none of the pods.
+    pub(super) fn without_pods(&self, pods: &[Identity], namespaces: &Namespaces) -> Vec<String> {
+        let is_idle = |subject| !pods.iter().any(|pod| namespaces.selects(subject, pod));
+        let idle = self.subjects.iter().filter(|(subject, _)| is_idle(subject));
+        let note = |name: &str| format!("{name} selects no pod: check its namespace and selector");
+        idle.map(|(_, name)| note(name)).collect()
     }
 
     /// Lets a pod serve the default port, and a port for each one in the rules.
@@ -76,77 +88,118 @@ impl Policies {
         }
     }
 
-    /// Pods on both sides of each selector. Adds the namespaces that they need to the manifests.
-    pub(super) fn examples(&self, manifests: &mut Vec<Value>) -> Vec<Identity> {
-        let mut namespaces = declared(manifests);
+    /// Adds a pod for each selector that matches none. Beside workloads, only those of rules count,
+    /// or a mistake in a policy's own selector would not show.
+    pub(super) fn add_examples(
+        &self,
+        pods: &mut Vec<Identity>,
+        namespaces: &mut Namespaces,
+        has_workloads: bool,
+    ) {
+        let given = pods.len();
+        let subjects = self.subjects.iter().filter(|_| !has_workloads);
         let peers = self.rules.iter().flat_map(|rule| &rule.peers);
         let peers = peers.filter_map(|peer| match peer {
             Peer::Pods(selector) => Some(selector),
             _ => None,
         });
-        let mut wanted = Vec::new();
-        for selector in self.subjects.iter().chain(peers).take(MAX_IDENTITIES) {
-            let namespace = match &selector.namespaces {
-                Namespaces::Named(name) => name.clone(),
-                Namespaces::Labelled(selector) => namespace(selector, &mut namespaces, manifests),
-            };
-            wanted.push((namespace, example(&selector.pods)));
-        }
-        if let Some((first, _)) = wanted.first() {
-            let strangers = [first.clone(), STRANGER.to_owned()];
-            wanted.extend(strangers.map(|namespace| (namespace, Labels::new())));
-        }
-        let mut pods: Vec<Identity> = Vec::new();
-        for (namespace, labels) in wanted {
-            let mut known = pods.iter();
-            if !known.any(|pod| pod.namespace == namespace && pod.labels == labels) {
-                let pod = Identity {
-                    namespace,
-                    name: name(&labels),
-                    labels,
-                    ports: Vec::new(),
-                };
-                pod.add_to(&mut pods);
+        let selectors = subjects.map(|(subject, _)| subject).chain(peers);
+        for selector in selectors.take(MAX_IDENTITIES) {
+            if !pods.iter().any(|pod| namespaces.selects(selector, pod)) {
+                let namespace = namespaces.example(&selector.namespaces);
+                add(pods, namespace, example(&selector.pods));
             }
         }
-        pods.truncate(MAX_IDENTITIES);
-        pods
+        let Some(first) = pods.first().cloned() else {
+            return;
+        };
+        // Otherwise the workloads show what is denied.
+        if pods.len() > given || pods.iter().all(|pod| pod.labels == first.labels) {
+            add(pods, first.namespace, Labels::new());
+            add(pods, STRANGER.to_owned(), Labels::new());
+        }
     }
 }
 
-/// The labels of the namespaces that have a manifest.
-fn declared(manifests: &[Value]) -> BTreeMap<String, Labels> {
-    let namespaces = manifests.iter().filter(|one| one["kind"] == "Namespace");
-    let namespaces = namespaces.filter_map(|manifest| {
-        let (name, (mut labels, _)) = (policy::name(manifest).1?, policy::namespace(manifest));
-        labels.insert(NAMESPACE_NAME.to_owned(), name.clone());
-        Some((name, labels))
-    });
-    namespaces.collect()
+/// Adds a pod, unless there is such a one or no room.
+fn add(pods: &mut Vec<Identity>, namespace: String, labels: Labels) {
+    let is_like = |pod: &Identity| pod.namespace == namespace && pod.labels == labels;
+    if pods.len() < MAX_IDENTITIES && !pods.iter().any(is_like) {
+        let pod = Identity {
+            namespace,
+            name: name(&labels),
+            labels,
+            ports: Vec::new(),
+        };
+        pod.add_to(pods);
+    }
 }
 
-/// A namespace that the selector matches. Declares one if there is none.
-fn namespace(
-    selector: &Selector,
-    known: &mut BTreeMap<String, Labels>,
-    manifests: &mut Vec<Value>,
-) -> String {
-    if let Some((name, _)) = known.iter().find(|(_, labels)| selector.matches(labels)) {
-        return name.clone();
+/// The namespaces that have a manifest.
+#[derive(Debug, Default)]
+pub(super) struct Namespaces {
+    labels: BTreeMap<String, Labels>,
+    /// The manifests of those that the lab has added.
+    generated: Vec<Value>,
+}
+
+impl Namespaces {
+    pub(super) fn of(manifests: &[Value]) -> Self {
+        let declared = manifests.iter().filter(|one| one["kind"] == "Namespace");
+        let labels = declared.filter_map(|manifest| {
+            let (name, (mut labels, _)) = (policy::name(manifest).1?, policy::namespace(manifest));
+            labels.insert(NAMESPACE_NAME.to_owned(), name.clone());
+            Some((name, labels))
+        });
+        Self {
+            labels: labels.collect(),
+            generated: Vec::new(),
+        }
     }
-    let mut labels = example(selector);
-    let name = labels.get(NAMESPACE_NAME).cloned().unwrap_or_else(|| {
-        let base = name(&labels);
-        super::unused_name(&base, |name| known.contains_key(name))
-    });
-    // The user's own manifest counts, even if the selector misses it.
-    if !known.contains_key(&name) {
-        labels.insert(NAMESPACE_NAME.to_owned(), name.clone());
-        let metadata = json!({ "name": name, "labels": labels });
-        manifests.push(json!({ "apiVersion": "v1", "kind": "Namespace", "metadata": metadata }));
-        known.insert(name.clone(), labels);
+
+    /// The text of a file with the added namespaces, if there are any.
+    pub(super) fn generated(&self) -> Option<String> {
+        let documents = self.generated.iter().map(|one| format!("---\n{one:#}\n"));
+        Some(documents.collect()).filter(|text: &String| !text.is_empty())
     }
-    name
+
+    pub(super) fn selects(&self, selector: &PodSelector, pod: &Identity) -> bool {
+        self.is_inside(selector, &pod.namespace) && selector.pods.matches(&pod.labels)
+    }
+
+    fn is_inside(&self, selector: &PodSelector, namespace: &str) -> bool {
+        let only_name = Labels::from([(NAMESPACE_NAME.to_owned(), namespace.to_owned())]);
+        match &selector.namespaces {
+            policy::Namespaces::Named(name) => name == namespace,
+            policy::Namespaces::Labelled(labelled) => {
+                labelled.matches(self.labels.get(namespace).unwrap_or(&only_name))
+            }
+        }
+    }
+
+    /// One of these namespaces. Adds it if there is none.
+    fn example(&mut self, wanted: &policy::Namespaces) -> String {
+        let selector = match wanted {
+            policy::Namespaces::Named(name) => return name.clone(),
+            policy::Namespaces::Labelled(selector) => selector,
+        };
+        let mut known = self.labels.iter();
+        if let Some((name, _)) = known.find(|(_, labels)| selector.matches(labels)) {
+            return name.clone();
+        }
+        let mut labels = example(selector);
+        let unused = || unused_name(&name(&labels), |name| self.labels.contains_key(name));
+        let name = labels.get(NAMESPACE_NAME).cloned().unwrap_or_else(unused);
+        // The user's own manifest counts, even if the selector misses it.
+        if !self.labels.contains_key(&name) {
+            labels.insert(NAMESPACE_NAME.to_owned(), name.clone());
+            let metadata = json!({ "name": name, "labels": labels });
+            let manifest = json!({ "apiVersion": "v1", "kind": "Namespace", "metadata": metadata });
+            self.generated.push(manifest);
+            self.labels.insert(name.clone(), labels);
+        }
+        name
+    }
 }
 
 /// Labels that the selector matches, unless it contradicts itself.

@@ -1,4 +1,4 @@
-use policy::{Labels, NAMESPACE_NAME, Namespaces, NetworkPolicy, Peer, PodSelector};
+use policy::{NAMESPACE_NAME, NetworkPolicy, Peer, PodSelector};
 use proptest::collection::{btree_map, vec};
 use proptest::prelude::*;
 use proptest::sample::select;
@@ -7,12 +7,13 @@ use serde_json::json;
 use super::*;
 
 fn read(text: &str) -> anyhow::Result<PolicyFile> {
-    PolicyFile::of(policy::documents(text).unwrap())
+    PolicyFile::of(&policy::documents(text)?)
 }
 
-/// Each pod with its ports.
+/// Each pod with its ports, except the strangers.
 fn pods(text: &str) -> Vec<String> {
     let pods = read(text).unwrap().pods.into_iter();
+    let pods = pods.filter(|pod| pod.name != "other");
     pods.map(|pod| {
         let ports = pod.ports.iter().map(|port| format!(" {port}"));
         format!("{pod}{}", String::from_iter(ports))
@@ -37,6 +38,7 @@ fn workloads_get_the_pods_that_policies_can_tell_apart() {
         ("Deployment", "replicas: 0,", &[]),
         ("DaemonSet", "", &["a", "a-2"]),
         ("StatefulSet", "replicas: 3,", &["a-0", "a-1", "a-2"]),
+        ("StatefulSet", "ordinals: {start: 5},", &["a-5"]),
         ("Job", "", &["a"]),
     ] {
         let expected = expected.iter().map(|name| format!("default/{name} tcp/1"));
@@ -95,6 +97,78 @@ fn services_add_ports_to_the_pods_that_they_select() {
 }
 
 #[test]
+fn a_pod_that_a_policy_selects_is_always_a_server() {
+    let portless = |name| workload("Deployment", name, "").replace("{containerPort: 1}", "");
+    let policy = "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: a}, spec: \
+                  {podSelector: {matchLabels: {app: db}}, ingress: [{ports: [{port: 5432}]}]}}";
+    let text = workload("Deployment", "web", "") + &portless("db") + &portless("cron") + policy;
+    assert_eq!(
+        pods(&text),
+        [
+            "default/web tcp/1",
+            "default/db tcp/80 tcp/5432",
+            "default/cron"
+        ]
+    );
+}
+
+/// As in Kubernetes' task "Declare Network Policy", whose client has no manifest.
+#[test]
+fn a_lone_workload_gets_clients_that_are_allowed_and_denied() {
+    let policy = "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: a}, spec: \
+                  {podSelector: {matchLabels: {app: web}}, \
+                  ingress: [{from: [{podSelector: {matchLabels: {access: 'true'}}}]}]}}";
+    let file = read(&(workload("Deployment", "web", "") + policy)).unwrap();
+    assert_eq!(
+        Vec::from_iter(file.pods.iter().map(ToString::to_string)),
+        [
+            "default/web",
+            "default/access",
+            "default/other",
+            "other/other"
+        ]
+    );
+    assert!(file.notes.is_empty(), "{:?}", file.notes);
+
+    let text = [
+        workload("Deployment", "wbe", ""),
+        workload("Deploymnet", "b", ""),
+    ];
+    assert_eq!(
+        read(&(text.concat() + policy)).unwrap().notes,
+        [
+            "skipping the kind Deploymnet",
+            "NetworkPolicy default/a selects no pod: check its namespace and selector"
+        ]
+    );
+}
+
+#[test]
+fn no_protected_pod_stands_in_for_one_with_the_host_network() {
+    let text = "{kind: Pod, metadata: {name: a}, spec: {hostNetwork: true}}\n---\n\
+                {apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: a}, \
+                spec: {podSelector: {}}}";
+    let file = read(text).unwrap();
+    assert_eq!(file.pods, []);
+    assert!(file.notes[0].contains("hostNetwork") && file.notes[1].contains("selects no pod"));
+}
+
+#[test]
+fn objects_that_a_workload_has_created_count_once() {
+    let owned = |kind, name: &str, owner: &str| {
+        let metadata = format!("ownerReferences: [{{{owner}}}], name: {name}");
+        workload(kind, name, "").replace(&format!("name: {name}"), &metadata)
+    };
+    let text = [
+        workload("Deployment", "a", ""),
+        owned("ReplicaSet", "b", "kind: Deployment, name: a"),
+        owned("Pod", "c", "kind: ReplicaSet, name: b"),
+        owned("Job", "d", "kind: CronJob, name: gone"),
+    ];
+    assert_eq!(pods(&text.concat()), ["default/a tcp/1", "default/d tcp/1"]);
+}
+
+#[test]
 fn errors_name_the_workload_and_the_field() {
     let good = workload("Deployment", "a", "");
     for (text, expected) in [
@@ -136,9 +210,9 @@ fn policies_for_the_usual_pods_keep_them() {
         "{apiVersion: policy.networking.k8s.io/v1alpha2, kind: ClusterNetworkPolicy, \
          metadata: {name: a}, spec: {tier: Admin, priority: 1, subject: {namespaces: {}}}}",
     ] {
-        let file = read(text).unwrap();
-        assert!(Policies::of(&file.manifests).cover(NAMESPACE), "{text}");
-        assert_eq!(file.pods, []);
+        let policies = Policies::of(&policy::documents(text).unwrap());
+        assert!(policies.cover(NAMESPACE), "{text}");
+        assert_eq!(read(text).unwrap().pods, []);
     }
 }
 
@@ -164,21 +238,6 @@ fn peer() -> impl Strategy<Value = Value> {
     })
 }
 
-/// Whether the selector matches one of the pods.
-fn selects(selector: &PodSelector, file: &PolicyFile) -> bool {
-    file.pods.iter().any(|pod| {
-        let mut manifests = file.manifests.iter();
-        let declared = manifests
-            .find(|one| one["kind"] == "Namespace" && one["metadata"]["name"] == pod.namespace);
-        let labels = declared.map_or_else(Labels::new, |one| policy::namespace(one).0);
-        let is_inside = match &selector.namespaces {
-            Namespaces::Named(name) => *name == pod.namespace,
-            Namespaces::Labelled(selector) => selector.matches(&labels),
-        };
-        is_inside && selector.pods.matches(&pod.labels)
-    })
-}
-
 proptest! {
     #[test]
     fn a_policy_without_workloads_gets_a_pod_for_each_selector(
@@ -190,16 +249,20 @@ proptest! {
             "spec": { "podSelector": subject, "ingress": [{ "from": peers, "ports": [{ "port": 5432 }] }] },
         });
         let policy = NetworkPolicy::try_from(manifest.clone()).unwrap();
-        let file = PolicyFile::of(vec![manifest]).unwrap();
+        let rules = policy.ingress.unwrap();
+        let file = PolicyFile::of(&[manifest]).unwrap();
+        let generated = policy::documents(file.files.get(GENERATED).map_or("", |text| text)).unwrap();
+        let namespaces = Namespaces::of(&generated);
+        let selects = |selector| file.pods.iter().any(|pod| namespaces.selects(selector, pod));
 
-        let subject = PodSelector { namespaces: Namespaces::Named(policy.namespace), pods: policy.pods };
-        prop_assert!(selects(&subject, &file), "{file:?}");
-        for peer in &policy.ingress.unwrap()[0].peers {
-            prop_assert!(matches!(peer, Peer::Pods(peer) if selects(peer, &file)), "{peer:?} {file:?}");
+        let subject = PodSelector { namespaces: policy::Namespaces::Named(policy.namespace), pods: policy.pods };
+        prop_assert!(selects(&subject), "{file:?}");
+        for peer in &rules[0].peers {
+            prop_assert!(matches!(peer, Peer::Pods(peer) if selects(peer)), "{peer:?} {file:?}");
         }
         let names: HashSet<_> = file.pods.iter().map(ToString::to_string).collect();
         prop_assert_eq!(names.len(), file.pods.len());
-        for namespace in &file.manifests[1..] {
+        for namespace in &generated {
             prop_assert_eq!(policy::namespace(namespace).1, []);
         }
         for pod in &file.pods {

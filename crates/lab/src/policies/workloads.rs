@@ -1,5 +1,7 @@
 //! The pods that Kubernetes would create for manifests, with the ports that they serve.
 
+use std::collections::BTreeSet;
+
 use anyhow::{Context, bail, ensure};
 use policy::Labels;
 use serde_json::Value;
@@ -28,12 +30,17 @@ fn kind(manifest: &Value) -> Option<(&'static str, &'static str)> {
     kinds.find(|(kind, _)| kind.eq_ignore_ascii_case(written))
 }
 
+pub(super) fn is_workload(manifest: &Value) -> bool {
+    kind(manifest).is_some()
+}
+
 /// The pods of all workloads. Policies do not apply to those with `hostNetwork`, so they are left
 /// out.
 pub(super) fn pods(manifests: &[Value]) -> anyhow::Result<Vec<Identity>> {
     let mut workloads: Vec<(_, Vec<Identity>)> = Vec::new();
     for manifest in manifests {
-        let Some((kind, pointer)) = kind(manifest) else {
+        let Some((kind, pointer)) = kind(manifest).filter(|_| !has_owner(manifest, manifests))
+        else {
             continue;
         };
         let (namespace, name) = name(manifest).with_context(|| format!("invalid {kind}"))?;
@@ -50,7 +57,7 @@ pub(super) fn pods(manifests: &[Value]) -> anyhow::Result<Vec<Identity>> {
         // As in `kubectl apply`, the latter of two with one name counts.
         let key = (kind, namespace, name);
         workloads.retain(|(other, _)| *other != key);
-        if template["spec"]["hostNetwork"] != true {
+        if !has_host_network(template) {
             workloads.push((key, pods));
         }
         let count: usize = workloads.iter().map(|(_, pods)| pods.len()).sum();
@@ -68,6 +75,43 @@ pub(super) fn pods(manifests: &[Value]) -> anyhow::Result<Vec<Identity>> {
         serve(service, &namespace, &mut pods).with_context(|| format!("Service {name}"))?;
     }
     Ok(pods)
+}
+
+/// Whether one of the manifests has created this one, as in the output of `kubectl get all`.
+fn has_owner(manifest: &Value, manifests: &[Value]) -> bool {
+    let metadata = &manifest["metadata"];
+    items(&metadata["ownerReferences"]).any(|owner| {
+        manifests.iter().any(|other| {
+            is_workload(other)
+                && other["kind"] == owner["kind"]
+                && other["metadata"]["name"] == owner["name"]
+                && other["metadata"]["namespace"] == metadata["namespace"]
+        })
+    })
+}
+
+/// Says what the lab leaves out. A kind may just be misspelt.
+pub(super) fn notes(manifests: &[Value]) -> Vec<String> {
+    let mut notes = BTreeSet::new();
+    for manifest in manifests {
+        let written = manifest["kind"].as_str().unwrap_or_default();
+        if let Some((kind, pointer)) = kind(manifest) {
+            if manifest.pointer(pointer).is_some_and(has_host_network)
+                && let Ok((_, name)) = name(manifest)
+            {
+                notes.insert(format!(
+                    "skipping {kind} {name}: policies do not apply with hostNetwork"
+                ));
+            }
+        } else if !["", "Service"].contains(&written) && policy::is_unrelated(manifest) {
+            notes.insert(format!("skipping the kind {}", written.escape_debug()));
+        }
+    }
+    notes.into_iter().collect()
+}
+
+fn has_host_network(template: &Value) -> bool {
+    template["spec"]["hostNetwork"] == true
 }
 
 /// The namespace and the name.
@@ -120,7 +164,8 @@ fn replicas(kind: &str, manifest: &Value, pod: &Identity) -> anyhow::Result<Vec<
         true => MAX_IDENTITIES as u64 + 1,
         false => MAX_EQUAL_REPLICAS,
     };
-    let replicas = (0..count.min(limit)).map(|index| {
+    let first = manifest["spec"]["ordinals"]["start"].as_u64().unwrap_or(0);
+    let replicas = (first..first.saturating_add(count.min(limit))).map(|index| {
         let mut pod = pod.clone();
         if is_stateful {
             pod.name += &format!("-{index}");
@@ -176,7 +221,7 @@ fn protocol(port: &Value) -> anyhow::Result<policy::Protocol> {
 fn number(port: &Value, field: &str) -> anyhow::Result<u16> {
     let written = &port[field];
     let number = written.as_u64().and_then(|number| number.try_into().ok());
-    number
-        .filter(|number| *number > 0)
-        .with_context(|| format!("invalid {field} {written}: must be from 1 to 65535"))
+    number.filter(|number| *number > 0).with_context(|| {
+        format!("invalid {field} {written}: must be from 1 to 65535, without quotes")
+    })
 }
