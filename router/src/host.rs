@@ -582,10 +582,15 @@ impl Host {
         let Some((link, name)) = renamed else {
             return Ok(None);
         };
+        self.rename(link, &name).map(Some)
+    }
+
+    /// Leaves the interface down, and returns the change.
+    fn rename(&mut self, link: &Link, name: &str) -> anyhow::Result<String> {
         // Before Linux 6.2, an interface that is up keeps its name.
         self.netlink.set_down(link.index)?;
-        self.netlink.rename(link.index, &name)?;
-        Ok(Some(format!("rename {} to {name}", link.name)))
+        self.netlink.rename(link.index, name)?;
+        Ok(format!("rename {} to {name}", link.name))
     }
 
     /// The settings in `/proc/sys` of the bridge and the TAP.

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::Context as _;
 use control::AttachmentRef;
 use hostnet::link::{Link, LinkKind, LinkOption};
 use hostnet::plan::{self, PortSpec};
@@ -53,7 +54,7 @@ impl Host {
         }
         let mut hairpin = BTreeMap::new();
         for port in links.iter() {
-            let Some(pod) = pod_of(port).filter(&is_known) else {
+            let Some(pod) = pod_of(port, bridge).filter(&is_known) else {
                 continue;
             };
             let is_on_it = port.master == Some(bridge.index);
@@ -95,11 +96,11 @@ impl Host {
         wanted: &PortSpec,
     ) -> anyhow::Result<Vec<String>> {
         let (mut port, mut steps) = (Cow::Borrowed(port), Vec::new());
-        // The spoof guard knows ports by their names. Before Linux 6.2, one that is up keeps its name.
+        // The spoof guard knows ports by their names.
         if port.name != name {
-            self.netlink.rename(port.index, name)?;
-            steps.push(format!("rename {} to {name}", port.name));
-            name.clone_into(&mut port.to_mut().name);
+            steps.push(self.rename(&port, name)?);
+            let renamed = self.netlink.link_by_index(port.index)?;
+            port = Cow::Owned(renamed.context("it is gone")?);
         }
         let plan = plan::port_plan(&port, bridge, wanted);
         plan::apply(&mut self.netlink, &plan)?;
@@ -108,8 +109,10 @@ impl Host {
     }
 }
 
-/// The pod of the host's end of a veth pair that the plugin created.
-fn pod_of(port: &Link) -> Option<AttachmentRef> {
+/// The pod of the host's end of a veth pair that the plugin created. Off the bridge, the alias
+/// alone is no proof.
+fn pod_of(port: &Link, bridge: &Link) -> Option<AttachmentRef> {
     let pod = AttachmentRef::of_alias(port.alias.as_deref()?)?;
-    (port.kind == Some(LinkKind::Veth)).then_some(pod)
+    let is_ours = port.name == pod.host_veth() || port.master == Some(bridge.index);
+    (port.kind == Some(LinkKind::Veth) && is_ours).then_some(pod)
 }

@@ -79,7 +79,6 @@ fn interfaces_return_while_the_router_runs() {
         &format!("ip route add unreachable {block}"),
         &format!("ip neigh replace {address} lladdr 02:00:00:00:00:09 nud permanent dev weft"),
         &format!("ip link set {port} nomaster"),
-        &format!("ip link set {port} down && ip link set {port} name mine"),
         "ip link add vpn type bridge && ip link set vpn up &&
             ip route add 10.0.0.0/8 dev vpn table 52 && ip rule add priority 5270 lookup 52",
     ] {

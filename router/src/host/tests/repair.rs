@@ -49,6 +49,7 @@ const CHANGES: &[&str] = &[
     "ip link set port nomaster",
     "ip link set port master other",
     "ip link set port down",
+    "ip link set port down && ip link set port name port9 && ip link set port9 up",
     "ip link set port mtu 1300",
     "ip link set port addrgenmode eui64",
     "ip link set port type bridge_slave state 1",
