@@ -14,8 +14,15 @@ use crate::settings::Settings;
 const WATCHED: Duration = Duration::from_secs(40);
 /// How long losses may last without getting fewer. A large cluster needs time for all links.
 const PATIENCE: Duration = Duration::from_secs(5);
-/// Conditions that follow from any change of the MTU, until the pods are recreated.
-const EXPECTED: [Trouble; 2] = [Trouble::PodMtu, Trouble::Ipv6Mtu];
+/// Conditions that do not speak against a new router.
+const EXPECTED: [Trouble; 4] = [
+    // They follow from any change of the MTU, until the pods are recreated.
+    Trouble::PodMtu,
+    Trouble::Ipv6Mtu,
+    // They describe the cluster, and the old router may just not report them.
+    Trouble::PoliciesIgnored,
+    Trouble::PodsStranded,
+];
 
 /// Something that the replaced router had.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -200,6 +207,29 @@ mod tests {
             ))
         });
         verdicts.next().unwrap()
+    }
+
+    #[test]
+    fn only_new_conditions_that_a_router_can_cause_are_losses() {
+        let mut status = crate::status::sample::status();
+        status.conditions.clear();
+        let baseline = Baseline::of(&status);
+        let before = baseline.losses(&status).len();
+        for (kind, is_loss) in [
+            (Trouble::BridgeLost, true),
+            (Trouble::PoliciesIgnored, false),
+            (Trouble::PodsStranded, false),
+        ] {
+            status.conditions = vec![control::Condition {
+                name: kind.name().to_owned(),
+                subject: String::new(),
+                message: String::new(),
+                reason: String::new(),
+                since: 0,
+            }];
+            let losses = baseline.losses(&status).len() - before;
+            assert_eq!(losses, usize::from(is_loss), "{kind:?}");
+        }
     }
 
     #[test]
