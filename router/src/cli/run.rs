@@ -78,7 +78,18 @@ pub(super) fn run(args: Args) -> ExitCode {
         false => settings::load_or_last,
     };
     let mut node = settings::kubernetes_node(&args.options, &host_name).map(str::to_owned);
-    let mut settings = match load(args.options, config.as_deref(), &host_name) {
+    let loaded = load(args.options.clone(), config.as_deref(), &host_name).or_else(|error| {
+        // The file has changed since the reload's check.
+        let before = origin.settings_before();
+        match before.map(|file| load(args.options, Some(&file), &host_name)) {
+            Some(Ok(mut settings)) => {
+                settings.refused = Some(error.to_string());
+                Ok(settings)
+            }
+            Some(Err(_)) | None => Err(error),
+        }
+    });
+    let mut settings = match loaded {
         Ok(settings) => settings,
         Err(error) => {
             if let Some(node) = node.filter(|_| !args.check) {

@@ -104,6 +104,14 @@ impl Origin {
         }
     }
 
+    /// After a reload: a file with the settings from before.
+    pub fn settings_before(&self) -> Option<PathBuf> {
+        match &self.0 {
+            Before::Reloaded(_, held) => held.fallback.get(2).map(path_of),
+            Before::Nothing | Before::Replaced(..) | Before::Failed(..) => None,
+        }
+    }
+
     /// Connects to the supervisor of the router that uses the state directory, if there is one.
     ///
     /// # Errors

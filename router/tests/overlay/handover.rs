@@ -299,6 +299,26 @@ fn a_killed_check_of_the_settings_is_repeated_once() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
+fn settings_that_break_after_the_check_do_not_end_the_router() {
+    let config = tempfile::NamedTempFile::new().unwrap().into_temp_path();
+    let path = config.to_str().unwrap();
+    let (world, weft, dir) = replaceable(&["--config", path]);
+    let script = dir.path().join("check");
+    let text = format!("#!/bin/sh\necho 'mtu = 70000' >'{path}'\nln -sf '{WEFT}' \"$0\"\n");
+    fs::write(&script, text).unwrap();
+    // A child copies it, because nobody may have it open for writing when it runs.
+    let mut install = std::process::Command::new("install");
+    assert!(install.arg(&script).arg(&weft).status().unwrap().success());
+
+    reload(&world, 0);
+    let mut conditions = status(&world, 0).conditions.into_iter();
+    let is_named = |message: &str| message.contains("70000");
+    assert!(conditions.any(|one| one.name == "settings_invalid" && is_named(&one.message)));
+    assert_all_reach(&world);
+}
+
+#[test]
 #[ignore = "needs namespaces: .ci/full"]
 fn old_executable_returns_if_a_reload_fails() {
     let config = tempfile::NamedTempFile::new().unwrap().into_temp_path();
