@@ -8,7 +8,7 @@ use clap_complete::Shell;
 /// Flags of `weft completion`.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "For the running bash or zsh: source <(weft completion SHELL)\n\
+    after_help = "For the running bash or zsh: source <(weft completion SHELL)\n\n\
     The packages and weft install-manual install them for bash, fish and zsh."
 )]
 pub(super) struct Args {
