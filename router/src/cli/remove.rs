@@ -38,7 +38,7 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
     );
     let is_absent = |name: &&PeerName| before.iter().all(|member| member.name != **name);
     for name in args.names.iter().filter(is_absent) {
-        println!("No member had the name {name} any more. If it has another one, remove that too.");
+        println!("{name} had left already. If it has joined under another name, remove that too.");
     }
     report(&members, &flag, |text| println!("{text}"));
     let waiting = free_addresses(&client, &args.names, &members)?;

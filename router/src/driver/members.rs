@@ -123,7 +123,7 @@ async fn check_names(node: &NodeHandle, names: Vec<PeerName>) -> Result<(), ApiE
     match node.ask_node(find_unknown).await? {
         Some(name) => Err(ApiError::not_found(
             format!("no member has the name {name}"),
-            "check it in weft status. weft token --rotate bars all hosts that are not listed there",
+            "check the name in weft status peers",
         )),
         None => Ok(()),
     }

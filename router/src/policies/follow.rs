@@ -255,7 +255,7 @@ impl Meeting {
         (has_policies && enforcement.is_on() && time >= PATIENCE).then(|| {
             format!(
                 "network policies are not enforced yet, because {} other nodes have not announced their pods: {}. \
-                Run weft status there, and update any that has weft 0.1.0",
+                Run weft status there",
                 unannounced.len(),
                 names.join(", ")
             )

@@ -384,8 +384,7 @@ fn peer(cluster: &Cluster, namespace: &str, address: IpAddr) -> (String, String)
     if labels.is_empty() {
         let label = format!("app: {:?}", pod.name);
         advice = format!(
-            " (first give {}/{} the label {label}, also where it is created from, because it has no \
-             lasting one)",
+            " ({}/{} has no label to select it by: first recreate it with the label {label})",
             pod.namespace, pod.name
         );
         labels.push(label);

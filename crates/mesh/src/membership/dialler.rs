@@ -86,7 +86,8 @@ impl Dialler {
         targets.filter_map(|(target, entry)| (!entry.remembered).then_some(target))
     }
 
-    /// Whether this connection, which is still in its handshake, leads to one of them.
+    /// Whether this connection, which is still in its handshake, leads to a target that the operator
+    /// has named.
     pub(crate) fn has_dialled_target(&self, core: &Core, conn: ConnId) -> bool {
         let dialled = core.neighbours.get(conn).and_then(|c| c.dialled.as_ref());
         let entry = dialled.and_then(|target| self.table.target(target));
