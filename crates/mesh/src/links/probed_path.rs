@@ -372,6 +372,10 @@ impl ProbedPath {
     /// Handles an answer from the address in use.
     pub(super) fn answered(&mut self, sent: &Sent, now: Duration) -> Change {
         self.meter.round_trips.add(now.saturating_sub(sent.at));
+        // With many silent peers, too few probes may have left to end the path. That is no loss.
+        if self.misses > 0 && now > self.silent_from + LOSS_MEMORY {
+            self.meter.forget_loss();
+        }
         let is_regular = sent.purpose == Purpose::Alive;
         match sent.purpose {
             Purpose::Size(_) | Purpose::Address => {}
