@@ -5,6 +5,7 @@ mod attachment;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+use hostnet::ethtool::{self, Feature};
 use hostnet::steady::Interface;
 use hostnet::tc::FilterQdisc;
 use hostnet::{Link, LinkEvents, LinkKind, Netlink, NetlinkError};
@@ -158,7 +159,10 @@ impl Hooks {
         layout.obstacles.all = self.attacher.foreign(bridge, qdiscs)?;
         for link in links {
             let obstacle = match self.place(link, bridge) {
-                Some(Place::Device) => self.attacher.foreign(link, qdiscs)?,
+                Some(Place::Device) => self
+                    .attacher
+                    .foreign(link, qdiscs)?
+                    .or_else(|| without_offload(link)),
                 None if self.underlay.tunnels.contains(&link.index) => {
                     Some(format!("{} is no Ethernet interface", link.name))
                 }
@@ -304,4 +308,11 @@ impl Hooks {
         self.unchanged.insert(index, self.attacher.programs(index));
         attached.map_or_else(|why| State::Skipped(why, qdisc), State::Attached)
     }
+}
+
+/// Such a VXLAN device completes checksums for a card that cannot. The program would bypass it.
+fn without_offload(device: &Link) -> Option<String> {
+    let is_on = ethtool::is_on(&device.name, Feature::TxChecksum);
+    // After an error, the device is gone.
+    matches!(is_on, Ok(false)).then(|| format!("{} has its checksum offload off", device.name))
 }

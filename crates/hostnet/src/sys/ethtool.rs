@@ -26,8 +26,8 @@ struct Request {
 // The kernel copies a whole `struct ifreq`.
 const _: () = assert!(size_of::<Request>() >= size_of::<libc::ifreq>());
 
-/// Sets an interface's setting to `data`. The descriptor can be any socket.
-pub(crate) fn set(fd: BorrowedFd<'_>, name: &str, command: u32, data: u32) -> io::Result<()> {
+/// Sets an interface's setting to `data`, or returns it. The descriptor can be any socket.
+pub(crate) fn call(fd: BorrowedFd<'_>, name: &str, command: u32, data: u32) -> io::Result<u32> {
     let mut value = Value { command, data };
     let mut request = Request {
         name: [0; libc::IFNAMSIZ],
@@ -37,7 +37,8 @@ pub(crate) fn set(fd: BorrowedFd<'_>, name: &str, command: u32, data: u32) -> io
     let len = name.len().min(libc::IFNAMSIZ - 1);
     request.name[..len].copy_from_slice(&name.as_bytes()[..len]);
     // SAFETY: the kernel reads one `struct ifreq` behind the pointer, large enough by the assertion
-    // above, and through it one `struct ethtool_value`; both live until the call returns.
+    // above, and through it reads or writes one `struct ethtool_value`; both live until the call
+    // returns.
     let result = unsafe {
         libc::ioctl(
             fd.as_raw_fd(),
@@ -46,5 +47,5 @@ pub(crate) fn set(fd: BorrowedFd<'_>, name: &str, command: u32, data: u32) -> io
             std::ptr::from_mut(&mut request),
         )
     };
-    super::check(result).map(drop)
+    super::check(result).map(|_| value.data)
 }

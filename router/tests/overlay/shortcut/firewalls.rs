@@ -217,6 +217,7 @@ fn status_names_what_is_in_the_way_until_it_is_gone() {
         (&format!("tc qdisc $add dev weft {tbf}"), "unavailable: weft has the qdisc tbf"),
         ("iptables-nft -$A INPUT -p udp", "not for tunnel headers: rule 1 of ip filter INPUT"),
         (&format!("tc qdisc $add dev weft-vx {tbf}"), "not for tunnel headers: weft-vx has the qdisc tbf"),
+        ("ethtool -K weft-vx tx $([ $add = add ] && echo off || echo on)", "not for tunnel headers: weft-vx has its checksum offload off"),
         ("ip xfrm policy $add dst 192.0.2.1 dir out", "not for tunnel headers: the node has an IPsec policy"),
         ("tc qdisc $add dev eth0 ingress", "not used: eth0 has the qdisc ingress"),
     ];
