@@ -3,9 +3,10 @@
 //! After an error, the runtime marks the node NotReady. So the plugin waits for a router that is
 //! being replaced.
 
+use std::fs;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use control::Client;
+use control::{Client, ClientError};
 
 use crate::config::{Config, Role};
 use crate::error::{CniError, Code};
@@ -21,7 +22,7 @@ pub(crate) fn status(config: &Config, router: &Client) -> Result<String, CniErro
 fn ask(config: &Config, router: &Client) -> Result<String, (CniError, bool)> {
     // The router forwards the pods' frames, so without it pods are isolated.
     let status = router.status().map_err(|error| {
-        let away = replaced::is_restarting(router, &error);
+        let away = replaced::is_restarting(router, &error) || is_starting(router, &error);
         let msg = "the router does not answer";
         let error = CniError::new(Code::LimitedConnectivity, msg, error.to_string());
         (error, away)
@@ -37,6 +38,13 @@ fn ask(config: &Config, router: &Client) -> Result<String, (CniError, bool)> {
         return Err((error, is_recent(status.node.started_unix)));
     }
     Ok(format!("ready on node {}", status.node.name))
+}
+
+/// A router opens its socket first, and may need seconds on a busy node before it answers.
+fn is_starting(router: &Client, error: &ClientError) -> bool {
+    let opened = fs::metadata(router.socket()).and_then(|socket| socket.modified());
+    matches!(error, ClientError::Deadline { .. })
+        && opened.is_ok_and(|at| at.elapsed().is_ok_and(|age| age < RESTART))
 }
 
 fn is_recent(started_unix: u64) -> bool {

@@ -75,6 +75,19 @@ fn address_is_released_after_a_lost_answer() {
 
 #[test]
 #[ignore = "needs namespaces: .ci/run"]
+fn status_waits_for_a_router_that_has_just_opened_its_socket() {
+    let node = Node::new();
+    node.router.set_mode(Mode::Hang);
+    let mut status = node.call("STATUS").start();
+    while node.router.requests("/v1/status").is_empty() && status.try_wait().unwrap().is_none() {
+        std::thread::sleep(std::time::Duration::from_millis(10));
+    }
+    node.router.set_mode(Mode::Well);
+    finish(status).assert_silent_success();
+}
+
+#[test]
+#[ignore = "needs namespaces: .ci/run"]
 fn hanging_router_times_out() {
     let node = Node::new();
     let pod = Namespace::new();
