@@ -63,3 +63,33 @@ pub(super) async fn watch(
     drop(predecessor);
     std::future::pending().await
 }
+
+#[cfg(test)]
+mod tests {
+    use wire::Trouble;
+
+    use crate::supervisor::trial::Baseline;
+
+    #[test]
+    fn only_new_conditions_that_a_router_can_cause_are_losses() {
+        let mut status = crate::status::sample::status();
+        status.conditions.clear();
+        let baseline = Baseline::of(&status);
+        let before = baseline.losses(&status).len();
+        for (kind, is_loss) in [
+            (Trouble::BridgeLost, true),
+            (Trouble::PoliciesIgnored, false),
+            (Trouble::PodsStranded, false),
+        ] {
+            status.conditions = vec![control::Condition {
+                name: kind.name().to_owned(),
+                subject: String::new(),
+                message: String::new(),
+                reason: String::new(),
+                since: 0,
+            }];
+            let losses = baseline.losses(&status).len() - before;
+            assert_eq!(losses, usize::from(is_loss), "{kind:?}");
+        }
+    }
+}

@@ -210,29 +210,6 @@ mod tests {
     }
 
     #[test]
-    fn only_new_conditions_that_a_router_can_cause_are_losses() {
-        let mut status = crate::status::sample::status();
-        status.conditions.clear();
-        let baseline = Baseline::of(&status);
-        let before = baseline.losses(&status).len();
-        for (kind, is_loss) in [
-            (Trouble::BridgeLost, true),
-            (Trouble::PoliciesIgnored, false),
-            (Trouble::PodsStranded, false),
-        ] {
-            status.conditions = vec![control::Condition {
-                name: kind.name().to_owned(),
-                subject: String::new(),
-                message: String::new(),
-                reason: String::new(),
-                since: 0,
-            }];
-            let losses = baseline.losses(&status).len() - before;
-            assert_eq!(losses, usize::from(is_loss), "{kind:?}");
-        }
-    }
-
-    #[test]
     fn lasting_loss_fails_whenever_it_begins() {
         for begin in 0..=40 {
             let expected = (false, 20.max(begin + 5));
