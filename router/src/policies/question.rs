@@ -384,7 +384,7 @@ fn peer(cluster: &Cluster, namespace: &str, address: IpAddr) -> (String, String)
     if labels.is_empty() {
         let label = format!("app: {:?}", pod.name);
         advice = format!(
-            " ({}/{} has no label to select it by: first recreate it with the label {label})",
+            " (first recreate {}/{} with the label {label}, because it has none to select it by)",
             pod.namespace, pod.name
         );
         labels.push(label);
