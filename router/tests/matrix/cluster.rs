@@ -348,9 +348,9 @@ impl Cluster {
 }
 
 fn policy() -> Result<PolicyFile> {
-    let file = tempfile::NamedTempFile::new()?;
-    fs::write(&file, POLICY)?;
-    PolicyFile::read(&[file.path()])
+    let dir = tempfile::tempdir()?;
+    fs::write(dir.path().join("server.yaml"), POLICY)?;
+    PolicyFile::read(&[dir.path()])
 }
 
 /// The router's arguments. The world adds the password and the policies, which turn the guard on.

@@ -203,7 +203,7 @@ pub(crate) fn sabotage_is_noticed() -> Result<()> {
                 .world
                 .layout()
                 .dir()
-                .join("policies/0.json"),
+                .join("policies/server.yaml"),
         )?;
         shell(&history.switch, "ip link set node1 down")?;
         history.heal(Outage, Duration::ZERO)?;
