@@ -203,11 +203,8 @@ fn changes_are_undone(name: &str, address: &str, family: &str, more: &[&str]) {
             restore(host);
             returns(change);
         }
-        let seed = std::time::SystemTime::now()
-            .duration_since(std::time::UNIX_EPOCH)
-            .unwrap()
-            .subsec_nanos();
-        let mut random = u64::from(seed);
+        let seed: u64 = std::env::var("WEFT_TEST_SEED").map_or(1, |seed| seed.parse().unwrap());
+        let mut random = seed;
         // An interface without its name and its alias is nobody's.
         let pairs: Vec<_> = changes
             .iter()
@@ -224,7 +221,7 @@ fn changes_are_undone(name: &str, address: &str, family: &str, more: &[&str]) {
             // The first change may have removed what the second one needs.
             let _ = [attempt(one), attempt(two)];
             restore(host);
-            returns(&format!("{one} && {two}, seed {seed}"));
+            returns(&format!("{one} && {two}, WEFT_TEST_SEED={seed}"));
         }
         let quiet = host.restore_bridge().unwrap();
         assert!(quiet.is_empty(), "{quiet:?}");
