@@ -35,6 +35,8 @@ pub struct DroppedPacket {
     pub from: IpAddr,
     /// Destination address of the packet.
     pub to: IpAddr,
+    /// Whether it had an outgoing interface. In the hooks prerouting and input, none has.
+    pub is_leaving: bool,
 }
 
 /// What a firewall does with packets from pods.
@@ -160,9 +162,14 @@ pub fn dropped_by(packet: &DroppedPacket, bridge: &str, tap: &str, range: IpNet)
                 Family::Bridge | Family::Netdev => ports(bridge, tap).to_vec(),
                 Family::Inet | Family::Ip | Family::Ip6 | Family::Arp => vec![bridge.to_owned()],
             };
+            let sides: &[&str] = match packet.is_leaving {
+                true => &["iif", "oif"],
+                false => &["iif"],
+            };
             let rules = interfaces.iter().flat_map(|interface| {
-                let rule = |side| format!("insert rule {name} {side}name \"{interface}\" accept");
-                ["iif", "oif"].map(rule)
+                let rule =
+                    move |side| format!("insert rule {name} {side}name \"{interface}\" accept");
+                sides.iter().map(rule)
             });
             format!("nft '{}'", rules.collect::<Vec<_>>().join("; "))
         }
@@ -314,6 +321,14 @@ mod tests {
                 "ufw prepend allow in on weft",
             ),
             (
+                Family::Inet,
+                "mine",
+                "input",
+                None,
+                "inet mine input, policy",
+                "nft 'insert rule inet mine input iifname \"weft\" accept'",
+            ),
+            (
                 Family::Bridge,
                 "mine",
                 "all",
@@ -334,6 +349,7 @@ mod tests {
                 rule,
                 from: [10, 32, 0, 1].into(),
                 to: [192, 0, 2, 1].into(),
+                is_leaving: !name.ends_with("input") && name != "PREROUTING",
             };
             let range = "10.32.0.0/12".parse().unwrap();
             let blocked = dropped_by(&packet, "weft", "weft-tap", range);

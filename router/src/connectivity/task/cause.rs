@@ -133,23 +133,27 @@ pub(super) async fn traced(
             let (from, to) = (event.packet.source.ip(), event.packet.destination.ip());
             // The events of all traces come here.
             let is_dropped = event.verdict == TraceVerdict::Drop && [from, to].contains(&address);
-            found.extend(is_dropped.then_some((event.chain, event.handle, from, to)));
+            let is_leaving = event.packet.oif.is_some();
+            found.extend(is_dropped.then_some((event.chain, event.handle, from, to, is_leaving)));
         });
-        let dropped = found.into_iter().map(|(chain, handle, from, to)| {
-            let rule = handle.and_then(|handle| {
-                trace
-                    .nft
-                    .rule(&chain, handle)
-                    .or_warn("cannot read a rule")?
+        let dropped = found
+            .into_iter()
+            .map(|(chain, handle, from, to, is_leaving)| {
+                let rule = handle.and_then(|handle| {
+                    trace
+                        .nft
+                        .rule(&chain, handle)
+                        .or_warn("cannot read a rule")?
+                });
+                let rule = rule.map(|rule| rule.position);
+                DroppedPacket {
+                    chain,
+                    rule,
+                    from,
+                    to,
+                    is_leaving,
+                }
             });
-            let rule = rule.map(|rule| rule.position);
-            DroppedPacket {
-                chain,
-                rule,
-                from,
-                to,
-            }
-        });
         Vec::from_iter(dropped)
     };
     let dropped = tokio::task::spawn_blocking(read).await;
