@@ -16,6 +16,8 @@ pub(crate) struct ObservedAddresses {
     seen: Vec<Observation>,
     /// Addresses of this node's interfaces, best first.
     own: Vec<IpAddr>,
+    /// Those that the last change has taken away. A slow peer may still report one.
+    lost: Vec<IpAddr>,
     /// Those in the network that the operator has chosen, if that is known.
     pub(crate) preferred: Vec<IpAddr>,
     /// This node's address on the first connection to a target, whichever side has dialled.
@@ -36,7 +38,11 @@ impl ObservedAddresses {
     /// Updates the interface addresses. Returns whether they changed.
     pub(crate) fn set_own(&mut self, own: Vec<IpAddr>) -> bool {
         let changed = self.own != own;
-        self.own = own;
+        let mut lost = std::mem::replace(&mut self.own, own);
+        lost.retain(|ip| !self.is_own(*ip));
+        if !lost.is_empty() {
+            self.lost = lost;
+        }
         for seen in &mut self.seen {
             seen.own |= self.own.contains(&seen.address.ip());
         }
@@ -105,7 +111,7 @@ impl ObservedAddresses {
             self.seen.push(Observation {
                 address,
                 reached,
-                own: self.is_own(address.ip()),
+                own: self.is_own(address.ip()) || self.lost.contains(&address.ip()),
                 last: now,
             });
         }
@@ -157,6 +163,17 @@ mod tests {
         assert!(observed.note(at(1), true, S(4)));
         assert_eq!(observed.list(), [at(1), at(2), local]);
         assert!(observed.any_local());
+    }
+
+    #[test]
+    fn a_late_report_of_a_lost_address_is_not_taken_for_a_nat() {
+        let mut observed = ObservedAddresses::default();
+        for own in [vec![at(1).ip()], vec![], vec![at(2).ip()]] {
+            observed.set_own(own);
+        }
+        observed.note(at(1), true, S(0));
+        observed.note(at(2), false, S(1));
+        assert_eq!(observed.list(), [at(2)]);
     }
 
     #[test]

@@ -254,6 +254,12 @@ fn overlapping_incidents_end_in_the_same_network_for_many_seeds() {
     run(0..1000, incidents::incidents);
 }
 
+/// A paused peer reports the address that a node has just lost.
+#[test]
+fn a_late_hello_does_not_revive_a_lost_address() {
+    run(637..638, incidents::incidents);
+}
+
 /// The questions to a paused node have become rare, and then its connection is replaced.
 #[test]
 fn a_new_connection_repeats_an_unanswered_question() {
