@@ -32,6 +32,9 @@ pub type Slot = u16;
 pub struct LinkEntry {
     /// The link. A sleeve link without a peer is ignored.
     pub link: Link,
+    /// A second address of the peer for VXLAN in the clear. A link has to test a new address while
+    /// its kernel path still uses the old one.
+    pub also_trusted: Option<IpAddr>,
     /// Keys for sleeve frames. Without a sealer or a key, frames are sent in the clear, if the
     /// link's protection allows that.
     pub sealer: Option<Arc<Sealer>>,
@@ -48,6 +51,7 @@ impl LinkEntry {
     pub const fn new(link: Link, sealer: Option<Arc<Sealer>>, counters: Arc<LinkCounters>) -> Self {
         Self {
             link,
+            also_trusted: None,
             sealer,
             counters,
             vxlan: [0; vxlan::HEADER_LEN],
@@ -127,15 +131,12 @@ impl Forwarding {
             let entry = entry.and_then(|entry| self.prepared(entry)).map(Arc::new);
             let old = std::mem::replace(&mut self.links[index], entry.clone());
             is_indexed = is_indexed
-                && entry.is_some_and(|new| {
-                    self.index
-                        .try_extend(slot, old.as_ref().map(|old| &old.link), &new.link)
-                });
+                && entry.is_some_and(|new| self.index.try_extend(slot, old.as_deref(), &new));
         }
         if !is_indexed {
             let links = (0..).zip(&self.links);
             self.index =
-                Index::new(links.filter_map(|(slot, entry)| Some((slot, &entry.as_ref()?.link))));
+                Index::new(links.filter_map(|(slot, entry)| Some((slot, entry.as_deref()?))));
         }
         self
     }
@@ -224,6 +225,7 @@ impl Forwarding {
         let link = self.peer(peer).and_then(|slot| self.link(slot));
         link.map_or(!self.sealed, |entry| {
             entry.link.protection.allows_clear(address)
+                || entry.also_trusted == Some(address.to_canonical())
         })
     }
 

@@ -225,6 +225,10 @@ impl Links {
             match link {
                 Some(link) => {
                     let in_use = state.in_use(&link);
+                    let also_trusted = match link.protection {
+                        Protection::Trusted(address) => Some(address.to_canonical()),
+                        Protection::Clear | Protection::Sealed => None,
+                    };
                     let Some(known) = state.insert(link, macs) else {
                         tracing::warn!(endpoint = %in_use.endpoint, "link ignored: no free slot");
                         continue;
@@ -234,7 +238,8 @@ impl Links {
                         .as_ref()
                         .zip(in_use.peer)
                         .map(|(all, peer)| all.get(peer));
-                    let entry = LinkEntry::new(in_use, sealer, Arc::clone(&known.counters));
+                    let mut entry = LinkEntry::new(in_use, sealer, Arc::clone(&known.counters));
+                    entry.also_trusted = also_trusted;
                     entries.push((known.slot, Some(entry)));
                 }
                 None => {
@@ -621,5 +626,28 @@ mod tests {
         links.replace_kernel(&[], &macs, published(Some(at(6783)), Some(at(6783))));
         assert_eq!(macs.lookup(mac), Some(Port::Link(0)));
         links.replace(&[], &macs, published(None, None));
+    }
+
+    /// Otherwise the link could not test its new address before the kernel path has expired.
+    #[test]
+    fn a_kernel_link_at_the_old_address_leaves_the_new_one_trusted() {
+        let links = Links::new(Vni::DEFAULT, PeerId([9; 8]), None, true);
+        let (macs, id) = (MacTable::new(16), PeerId([1; 8]));
+        let at = |n| link(n).endpoint.ip();
+        let [old, new] = [1, 2].map(|n| Link {
+            peer: Some(id),
+            protection: Protection::Trusted(at(n)),
+            ..link(n)
+        });
+        links.replace_kernel(&[old], &macs, drop);
+        links.replace(&[new], &macs, |forwarding| {
+            let passes = |n| {
+                [
+                    forwarding.allows_vxlan(id, at(n)),
+                    forwarding.source(at(n)).is_some(),
+                ]
+            };
+            assert_eq!([1, 2, 3].map(passes), [[true; 2], [true; 2], [false; 2]]);
+        });
     }
 }

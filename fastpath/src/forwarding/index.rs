@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use foldhash::fast::FixedState;
 use wire::{Encapsulation, Link, PeerId, Protection};
 
-use super::Slot;
+use super::{LinkEntry, Slot};
 
 /// Of two links with the same key, the lower slot has it. But an endpoint comes before a source.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -31,23 +31,28 @@ enum Key {
 
 impl Index {
     /// The links must be ordered by slot.
-    pub(super) fn new<'a>(links: impl Iterator<Item = (Slot, &'a Link)> + Clone) -> Self {
+    pub(super) fn new<'a>(links: impl Iterator<Item = (Slot, &'a LinkEntry)> + Clone) -> Self {
         let mut index = Self::default();
-        for (slot, link) in links.clone() {
+        for (slot, entry) in links.clone() {
             index.flood.push(slot);
-            if let Some(key) = endpoint(link) {
+            if let Some(key) = endpoint(&entry.link) {
                 index.insert(key, slot);
             }
         }
-        for (slot, link) in links {
-            keys(link).for_each(|key| _ = index.insert(key, slot));
+        for (slot, entry) in links {
+            keys(entry).for_each(|key| _ = index.insert(key, slot));
         }
         index
     }
 
     /// Adds or changes a link. Returns false if it loses a key or shares one with another link. Then
     /// the index has to be built anew.
-    pub(super) fn try_extend(&mut self, slot: Slot, old: Option<&Link>, new: &Link) -> bool {
+    pub(super) fn try_extend(
+        &mut self,
+        slot: Slot,
+        old: Option<&LinkEntry>,
+        new: &LinkEntry,
+    ) -> bool {
         if let Err(place) = self.flood.binary_search(&slot) {
             self.flood.insert(place, slot);
         }
@@ -79,7 +84,8 @@ fn endpoint(link: &Link) -> Option<Key> {
         .then_some(Key::Endpoint(address))
 }
 
-fn keys(link: &Link) -> impl Iterator<Item = Key> {
+fn keys(entry: &LinkEntry) -> impl Iterator<Item = Key> {
+    let link = &entry.link;
     let sources = link.sources.iter().map(IpAddr::to_canonical);
     let clear = sources
         .clone()
@@ -96,6 +102,7 @@ fn keys(link: &Link) -> impl Iterator<Item = Key> {
     let neighbours = sockets.map(|at| at.ip().to_canonical()).chain(sources);
     clear
         .chain(trusted)
+        .chain(entry.also_trusted)
         .map(Key::Source)
         .chain(endpoint(link))
         .chain(link.peer.map(Key::Peer))
@@ -145,7 +152,7 @@ mod tests {
             let mut state = Forwarding::new(Vni::DEFAULT, PeerId([9; 8]), None, false, none);
             for (slot, link) in changes {
                 state = state.with_links([(slot, link.map(Into::into))]);
-                let links = (0..3).filter_map(|slot| Some((slot, &state.link(slot)?.link)));
+                let links = (0..3).filter_map(|slot| Some((slot, state.link(slot)?)));
                 prop_assert_eq!(&state.index, &Index::new(links));
             }
         }
