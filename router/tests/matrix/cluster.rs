@@ -336,6 +336,25 @@ impl Cluster {
         Ok(())
     }
 
+    /// Checks that no kernel path between the clients' and the servers' nodes awaits a verdict.
+    pub(crate) fn check_trials_are_over(&self) -> Result<()> {
+        for (here, there) in [(CLIENTS, SERVERS), (SERVERS, CLIENTS)] {
+            let (name, peers) = (
+                &self.world.nodes[there].layout.name,
+                self.linked(here)?.peers,
+            );
+            let peers = peers.into_iter().filter(|peer| peer.name == *name);
+            for path in peers
+                .flat_map(|peer| [peer.kernel, peer.kernel_ipv6])
+                .flatten()
+            {
+                let is_untested = |why: &String| why.contains("not tested yet");
+                ensure!(!path.reason.iter().any(is_untested), "to {name}: {path:?}");
+            }
+        }
+        Ok(())
+    }
+
     /// What `weft status` shows on all nodes. Empty if their health is good.
     pub(crate) fn faults(&self) -> Result<Vec<Fault>> {
         let now = SystemTime::UNIX_EPOCH.elapsed()?.as_secs();

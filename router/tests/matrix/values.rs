@@ -355,7 +355,8 @@ fn flush(cluster: &mut Cluster) -> Result<()> {
             }
         })?;
     }
-    Ok(())
+    // A direct route may have passed its trial while the firewall was open. It has to fail first.
+    wait(|| cluster.check_trials_are_over())
 }
 
 fn conntrack(cluster: &mut Cluster) -> Result<()> {
