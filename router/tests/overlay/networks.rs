@@ -110,6 +110,43 @@ fn encrypted_traffic_moves_to_the_second_network_and_back() {
     first_network_fails(&password.args(), 2);
 }
 
+/// The kernel path still works at the old address, while the link has to test the new one.
+#[test]
+#[ignore = "needs namespaces: .ci/full"]
+fn kernel_path_with_a_password_follows_its_link_back() {
+    let (password, policies) = (
+        Password::new("a long password for tests\n"),
+        Policies::new(),
+    );
+    let args = [
+        &password.args()[..],
+        &policies.args(),
+        &["--encryption", "off"],
+    ];
+    let world = cluster(2, 1, &args.concat());
+    second_network(&world, SECOND);
+    let node = &world.nodes[0];
+    let kernel_path_takes = |network| {
+        eventually(&format!("the kernel path takes {network}"), || {
+            let address = peer(node, "node2").and_then(|peer| peer.kernel?.address);
+            pings(&world.pods[0].netns, v4(&world.pods[1]), PAYLOAD)
+                && address.is_some_and(|address| address.to_string().starts_with(network))
+        });
+    };
+    let blamed = || {
+        let log = std::fs::read_to_string(&node.layout.log).unwrap();
+        log.matches("VXLAN does not reach the router").count()
+    };
+    let mut netlink = Netlink::open_in(&node.netns).unwrap();
+    let eth0 = index(&mut netlink, IFNAME);
+    netlink.set_down(eth0).unwrap();
+    kernel_path_takes(SECOND);
+    let before = blamed();
+    netlink.set_up(eth0).unwrap();
+    kernel_path_takes(FIRST);
+    assert_eq!(blamed(), before, "{}", world.log_tails());
+}
+
 /// The first network stalls beside a public one.
 fn stalled(public_failover: &str) -> (World, Policies) {
     let policies = Policies::new();
