@@ -166,7 +166,14 @@ impl Cluster {
         let reachable = self.nodes[number].reachable.keys();
         let owners = reachable.map(|id| (Owner::Peer(*id), self.identities[id]));
         let owners = owners.chain([(Owner::Me, number)]);
+        // `weft remove` frees the blocks too, which ends the routes of the last run.
+        let removed =
+            (0..self.nodes.len()).filter(|at| peers.excluded.contains(&self.nodes[*at].hello.id));
+        let released = removed
+            .map(block)
+            .map(|net| (net.network(), net.broadcast()));
         let host = HostState {
+            released: released.collect(),
             is_direct: true,
             is_encryption_off: self.is_encryption_off,
             has_rules: true,

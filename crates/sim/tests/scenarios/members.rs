@@ -110,7 +110,8 @@ fn removal_ends_all_paths_within_5_s_and_others_lose_nothing() {
         match cluster.below(4) {
             // Its kernel goes on.
             0 => cluster.crash(stolen),
-            // Links and keys are inherited. Inherited routes end by IPAM, which is not simulated.
+            // Links and keys are inherited. Routes to a peer that the router never sees end by
+            // IPAM, which is not simulated.
             1 if cluster.datapath != Some(NextHop::Direct) => cluster.reload(members[1]),
             _ => {}
         }
