@@ -35,6 +35,7 @@ pub(super) struct Args {
     from: Option<String>,
 
     /// The server, also a Service, with its port: shop/db:5432, [fd00::1]:53/udp, 10.32.0.7:icmp
+    #[allow(rustdoc::broken_intra_doc_links, reason = "the brackets are help text")]
     #[arg(value_name = "TO:PORT", required = true)]
     to: Option<String>,
 

@@ -16,7 +16,7 @@ use crate::state::{StateDir, StateFile};
 /// Running containers keep their addresses in a new network. Asking Docker for one would fix it for
 /// good, and the container would fail to start whenever another one has got it first. But Docker
 /// allocates the lowest free address. So the containers return in the order of their addresses, and
-/// the new network reserves the [gaps](Self::gaps) between them.
+/// the new network reserves the gaps between them.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct DockerState {
@@ -26,7 +26,7 @@ pub struct DockerState {
     /// their settings.
     pub returning: BTreeMap<String, Value>,
     /// The addresses that Docker had allocated to these containers. An entry stays while the
-    /// container [is pinned](Self::is_pinned).
+    /// container is pinned.
     pub held: BTreeMap<String, IpAddr>,
 }
 

@@ -210,7 +210,7 @@ impl Enforcement {
         has_labels && self.has_checked_pods.load(Relaxed)
     }
 
-    /// Whether [`super::veth_filters`] may have disabled a port. Without bridge tables, the
+    /// Whether `veth_filters` may have disabled a port. Without bridge tables, the
     /// enforcement stays incomplete while a policy applies to a pod.
     pub fn may_cut_off_pods(&self) -> bool {
         let change = *self.changes().borrow();

@@ -3,8 +3,8 @@
 //!
 //! | hook | priority | a SYN or a DNS query |
 //! | --- | --- | --- |
-//! | prerouting | before table raw | is added to [`UNCONFIRMED`] if it comes from the bridge |
-//! | prerouting | after DNAT | is added to [`TRANSLATED`], because policies judge the new address |
+//! | prerouting | before table raw | is added to `UNCONFIRMED` if it comes from the bridge |
+//! | prerouting | after DNAT | is added to `TRANSLATED`, because policies judge the new address |
 //! | postrouting, input | after the filters | is deleted from both |
 //!
 //! The hook after DNAT costs 1 % of a new connection, so it exists only while the node drops some

@@ -18,7 +18,7 @@ use crate::rules::{
 
 /// The text of a logged answer to the node itself.
 pub const FOR_NODE: &str = "node";
-/// Counts the answers that exceed [`ANSWER_RATE`].
+/// Counts the answers that exceed `ANSWER_RATE`.
 pub const ANSWERS_SKIPPED: &str = "policy_answers_skipped";
 /// Bytes of an answer that are copied.
 pub const ANSWER_LEN: u32 = 0xffff;
