@@ -7,8 +7,8 @@ use nix::errno::Errno;
 
 use super::change::encode;
 use super::{
-    Chain, ChainKind, Expr, Family, Field, Hook, HookPoint, Nft, NftError, Register, Rule, Step,
-    Table, Tracked,
+    Chain, ChainKind, Expr, Family, Field, Hook, HookPoint, Nft, NftError, PacketQueue, Register,
+    Rule, Step, Table, Tracked,
 };
 use crate::kernel::{Feature, Features, Missing};
 
@@ -177,16 +177,19 @@ impl Nft {
         {
             return Ok([Feature::Nftables].into());
         }
+        let mut missing = Features::new();
+        if wanted.contains(&Feature::Queue) && PacketQueue::is_missing()? {
+            missing.insert(Feature::Queue);
+        }
         // Each transaction waits for an RCU grace period, and usually this one is enough.
-        if !self.lacks_any(wanted.iter().copied())? {
-            return Ok(Features::new());
+        if !self.lacks_any(wanted - &missing)? {
+            return Ok(missing);
         }
         for basic in [Feature::InetTables, Feature::Conntrack] {
             if self.lacks_any([basic])? {
                 return Ok([basic].into());
             }
         }
-        let mut missing = Features::new();
         for &feature in wanted {
             missing.extend(self.lacks_any([feature])?.then_some(feature));
         }

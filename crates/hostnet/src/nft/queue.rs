@@ -4,6 +4,7 @@ use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 use netlink_packet_core::NLM_F_ACK;
+use nix::errno::Errno;
 
 use super::log::subscribe;
 use super::message::{Kind, Messages};
@@ -21,8 +22,9 @@ pub struct PacketQueue {
 const BUFFER: usize = 8 * 1024;
 /// The kernel's default length of a queue. Further packets go on at once.
 const CAPACITY: usize = 1024;
-/// `NFQNL_CFG_CMD_BIND` and `NFQNL_COPY_META`.
+/// `NFQNL_CFG_CMD_BIND`, `NFQNL_CFG_CMD_PF_BIND` and `NFQNL_COPY_META`.
 const BIND: u8 = 1;
+const BIND_FAMILY: u8 = 3;
 const COPY_META: u8 = 1;
 /// `NFQA_CFG_F_FAIL_OPEN` and `NFQA_CFG_F_GSO`.
 const FLAGS: u32 = 1 | 1 << 2;
@@ -30,6 +32,23 @@ const FLAGS: u32 = 1 | 1 << 2;
 const ACCEPT: u32 = 1;
 
 impl PacketQueue {
+    /// Whether the kernel lacks `nfnetlink_queue`. It accepts rules that queue packets without it.
+    pub(super) fn is_missing() -> Result<bool, NftError> {
+        let mut messages = Messages::starting_at(1);
+        // The command is obsolete and does nothing, so it disturbs no reader.
+        messages.header(Kind::ConfigureQueue as u16, NLM_F_ACK, 0, 0, |a| {
+            a.bytes(1, &[BIND_FAMILY, 0, 0, 0]);
+        });
+        match subscribe("probe packet queues", &messages, BUFFER) {
+            // nfnetlink answers `EINVAL` for a subsystem that it does not have.
+            Err(NftError::Refused {
+                errno: Errno::EINVAL,
+                ..
+            }) => Ok(true),
+            answered => answered.map(|_| false),
+        }
+    }
+
     /// Reads a queue in the calling thread's namespace.
     ///
     /// # Errors
