@@ -225,10 +225,7 @@ impl Links {
             match link {
                 Some(link) => {
                     let in_use = state.in_use(&link);
-                    let also_trusted = match link.protection {
-                        Protection::Trusted(address) => Some(address.to_canonical()),
-                        Protection::Clear | Protection::Sealed => None,
-                    };
+                    let (own, used) = (link.protection.trusted(), in_use.protection.trusted());
                     let Some(known) = state.insert(link, macs) else {
                         tracing::warn!(endpoint = %in_use.endpoint, "link ignored: no free slot");
                         continue;
@@ -239,7 +236,7 @@ impl Links {
                         .zip(in_use.peer)
                         .map(|(all, peer)| all.get(peer));
                     let mut entry = LinkEntry::new(in_use, sealer, Arc::clone(&known.counters));
-                    entry.also_trusted = also_trusted;
+                    entry.also_trusted = own.filter(|_| own != used);
                     entries.push((known.slot, Some(entry)));
                 }
                 None => {

@@ -95,6 +95,14 @@ impl Protection {
             Self::Trusted(trusted) => trusted.to_canonical() == address.to_canonical(),
         }
     }
+
+    /// The one address that is exempt from encryption, in canonical form.
+    pub const fn trusted(self) -> Option<IpAddr> {
+        match self {
+            Self::Trusted(address) => Some(address.to_canonical()),
+            Self::Clear | Self::Sealed => None,
+        }
+    }
 }
 
 /// This node's end of a sleeve path. The default is the sleeve port, and the source address that the

@@ -4,7 +4,7 @@ use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
 
 use foldhash::fast::FixedState;
-use wire::{Encapsulation, Link, PeerId, Protection};
+use wire::{Encapsulation, Link, PeerId};
 
 use super::{LinkEntry, Slot};
 
@@ -90,10 +90,6 @@ fn keys(entry: &LinkEntry) -> impl Iterator<Item = Key> {
     let clear = sources
         .clone()
         .filter(|source| link.protection.allows_clear(*source));
-    let trusted = match link.protection {
-        Protection::Trusted(address) => Some(address.to_canonical()),
-        Protection::Clear | Protection::Sealed => None,
-    };
     let sockets = link
         .peer
         .and(link.sleeve)
@@ -101,7 +97,7 @@ fn keys(entry: &LinkEntry) -> impl Iterator<Item = Key> {
         .chain([link.endpoint]);
     let neighbours = sockets.map(|at| at.ip().to_canonical()).chain(sources);
     clear
-        .chain(trusted)
+        .chain(link.protection.trusted())
         .chain(entry.also_trusted)
         .map(Key::Source)
         .chain(endpoint(link))
@@ -114,13 +110,13 @@ mod tests {
     use proptest::collection::vec;
     use proptest::option;
     use proptest::prelude::*;
-    use wire::Vni;
+    use wire::{Protection, Vni};
 
     use super::*;
     use crate::Forwarding;
 
     /// Few addresses and peers, so that links share them.
-    fn link() -> impl Strategy<Value = Link> {
+    fn entry() -> impl Strategy<Value = LinkEntry> {
         let address = || (0..5u8).prop_map(|last| IpAddr::from([192, 0, 2, last]));
         let protection = prop_oneof![
             Just(Protection::Clear),
@@ -135,23 +131,27 @@ mod tests {
             protection,
             encapsulation,
         );
-        parts.prop_map(|(peer, at, sources, protection, encapsulation)| Link {
+        let link = parts.prop_map(|(peer, at, sources, protection, encapsulation)| Link {
             sources,
             protection,
             encapsulation,
             ..Link::vxlan(peer.map(|id| PeerId([id; 8])), (at, 6784).into(), 1450)
+        });
+        (link, option::of(address())).prop_map(|(link, also_trusted)| LinkEntry {
+            also_trusted,
+            ..link.into()
         })
     }
 
     proptest! {
         #[test]
         fn changes_give_the_same_index_as_a_rebuild(
-            changes in vec((0..3u16, option::weighted(0.9, link())), 0..100),
+            changes in vec((0..3u16, option::weighted(0.9, entry())), 0..100),
         ) {
             let none: [(Slot, Link); 0] = [];
             let mut state = Forwarding::new(Vni::DEFAULT, PeerId([9; 8]), None, false, none);
-            for (slot, link) in changes {
-                state = state.with_links([(slot, link.map(Into::into))]);
+            for (slot, entry) in changes {
+                state = state.with_links([(slot, entry)]);
                 let links = (0..3).filter_map(|slot| Some((slot, state.link(slot)?)));
                 prop_assert_eq!(&state.index, &Index::new(links));
             }
