@@ -10,13 +10,16 @@ use std::time::Duration;
 
 use super::entry::MAX_ADDRESSES;
 
+/// Lost addresses that are remembered. Reports are late by seconds, so older ones do not matter.
+const MAX_LOST: usize = 64;
+
 #[derive(Debug, Default)]
 pub(crate) struct ObservedAddresses {
     /// In the order of their first observation.
     seen: Vec<Observation>,
     /// Addresses of this node's interfaces, best first.
     own: Vec<IpAddr>,
-    /// Those that the last change has taken away. A slow peer may still report one.
+    /// Those that the interfaces have lost, latest first. A slow peer may still report one.
     lost: Vec<IpAddr>,
     /// Those in the network that the operator has chosen, if that is known.
     pub(crate) preferred: Vec<IpAddr>,
@@ -39,10 +42,10 @@ impl ObservedAddresses {
     pub(crate) fn set_own(&mut self, own: Vec<IpAddr>) -> bool {
         let changed = self.own != own;
         let mut lost = std::mem::replace(&mut self.own, own);
+        lost.append(&mut self.lost);
         lost.retain(|ip| !self.is_own(*ip));
-        if !lost.is_empty() {
-            self.lost = lost;
-        }
+        lost.truncate(MAX_LOST);
+        self.lost = lost;
         for seen in &mut self.seen {
             seen.own |= self.own.contains(&seen.address.ip());
         }
@@ -167,13 +170,18 @@ mod tests {
 
     #[test]
     fn a_late_report_of_a_lost_address_is_not_taken_for_a_nat() {
-        let mut observed = ObservedAddresses::default();
-        for own in [vec![at(1).ip()], vec![], vec![at(2).ip()]] {
-            observed.set_own(own);
+        for current in 2..10 {
+            let mut observed = ObservedAddresses::default();
+            for number in 1..=current {
+                observed.set_own(vec![]);
+                observed.set_own(vec![at(number).ip()]);
+            }
+            for lost in 1..current {
+                observed.note(at(lost), true, S(0));
+            }
+            observed.note(at(current), false, S(1));
+            assert_eq!(observed.list(), [at(current)]);
         }
-        observed.note(at(1), true, S(0));
-        observed.note(at(2), false, S(1));
-        assert_eq!(observed.list(), [at(2)]);
     }
 
     #[test]
