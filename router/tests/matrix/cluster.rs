@@ -19,6 +19,7 @@ use lab::progress::Progress;
 use lab::world::{Node, Pod, World, WorldOptions};
 use nix::sys::signal::{Signal, kill, killpg};
 use nix::unistd::Pid;
+use node::kernel_path::Reason;
 
 use crate::case::Case;
 use crate::line::Line;
@@ -344,11 +345,12 @@ impl Cluster {
                 self.linked(here)?.peers,
             );
             let peers = peers.into_iter().filter(|peer| peer.name == *name);
+            let untested = Reason::Untested.describe(&name.parse()?);
             for path in peers
                 .flat_map(|peer| [peer.kernel, peer.kernel_ipv6])
                 .flatten()
             {
-                let is_untested = |why: &String| why.contains("not tested yet");
+                let is_untested = |why: &String| why.contains(&untested);
                 ensure!(!path.reason.iter().any(is_untested), "to {name}: {path:?}");
             }
         }
