@@ -196,6 +196,8 @@ impl Cluster {
     fn drop_process(&mut self, number: usize) -> Vec<(u64, Side)> {
         self.interrupt_disk(number);
         let node = &mut self.nodes[number];
+        let excluded = node.mesh().map(|mesh| mesh.excluded().clone());
+        node.removed.extend(excluded.unwrap_or_default());
         node.router = None;
         node.keys = None;
         node.awaits_successor = false;

@@ -1,6 +1,6 @@
 //! A machine and its router.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
@@ -85,6 +85,8 @@ pub struct Machine {
     pub(crate) known: Vec<KnownNode>,
     /// The members that its router has stored.
     pub members: Members,
+    /// The removed nodes that earlier routers have known. Their blocks stay free in the stored pool.
+    pub(crate) removed: BTreeSet<PeerId>,
     /// Whether the supervisor holds the sockets, links and keys for the next router.
     pub(crate) awaits_successor: bool,
     /// The last router's links that no new one has replaced.
@@ -126,6 +128,7 @@ impl Machine {
             started: Duration::ZERO,
             known: Vec::new(),
             members: Members::default(),
+            removed: BTreeSet::new(),
             awaits_successor: false,
             inherited: BTreeMap::new(),
             kernel: Kernel::default(),

@@ -167,10 +167,9 @@ impl Cluster {
         let owners = reachable.map(|id| (Owner::Peer(*id), self.identities[id]));
         let owners = owners.chain([(Owner::Me, number)]);
         // `weft remove` frees the blocks too, which ends the routes of the last run.
-        let removed =
-            (0..self.nodes.len()).filter(|at| peers.excluded.contains(&self.nodes[*at].hello.id));
+        let removed = peers.excluded.union(&self.nodes[number].removed);
         let released = removed
-            .map(block)
+            .map(|id| block(self.identities[id]))
             .map(|net| (net.network(), net.broadcast()));
         let host = HostState {
             released: released.collect(),
