@@ -17,8 +17,8 @@ use crate::links::Reach;
 const OLD_ENTRIES: u32 = 3;
 
 /// How often connections with one peer must be replaced by those of another node with this
-/// identity, and the longest time between two of them. When two nodes dial each other at once, it
-/// can look like that.
+/// identity, and the longest time between two of them. A slow node's own connections can look like
+/// that, if they come from several addresses or if the peer runs 0.3.
 const PUSHED_OUT: u32 = 3;
 const PUSHED_OUT_AGAIN: Duration = Duration::from_secs(60);
 

@@ -46,7 +46,7 @@ pub enum RefusalCode {
     Outsider,
     /// The other side's token has expired, or is unknown.
     Voucher,
-    /// Neither side needs the connection.
+    /// Neither side needs the connection, or the same router has a newer one.
     Spare,
     /// A code of a newer version.
     Other(u32),

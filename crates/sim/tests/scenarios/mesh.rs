@@ -7,7 +7,7 @@ use std::time::Duration;
 use ipam::AllocationKey;
 use ipnet::IpNet;
 use mesh::links::LinkChange;
-use mesh::{Input, Target};
+use mesh::{ConditionChange, Input, Target};
 use node::{Answer, RangeStart, Request};
 use sim::check::{all_know_all, connections_are_few_and_enough, dials, no_link_lost};
 use sim::{Cluster, run};
@@ -708,4 +708,39 @@ fn announced_records_reach_100_nodes_within_a_second() {
         println!("round {round}: {:?}", cluster.now() - begun);
         cluster.run_for(S(3));
     }
+}
+
+/// Stalls and queues make handshakes end on one side only, and connections replace each other.
+#[test]
+fn slow_node_is_not_taken_for_a_copy() {
+    run(1_000_140..1_000_340, |cluster| {
+        let nodes = settled(cluster, 3)?;
+        for _ in 0..40 {
+            let node = nodes[cluster.below(nodes.len())];
+            let span = moment(cluster, 14);
+            match cluster.below(4) {
+                0 => cluster.congest(node, span / 2),
+                1 => {
+                    cluster.shut_down(node);
+                    cluster.start(node);
+                }
+                _ => {
+                    cluster.stop(node);
+                    cluster.run_for(span);
+                    cluster.go_on(node);
+                }
+            }
+            let pause = moment(cluster, 4);
+            cluster.run_for(pause);
+        }
+        let changes = cluster.nodes().iter().flat_map(|node| &node.conditions);
+        for change in changes {
+            if let ConditionChange::Raised(one) = change
+                && one.kind == Trouble::DuplicateIdentity
+            {
+                return Err(one.message.clone());
+            }
+        }
+        Ok(())
+    });
 }

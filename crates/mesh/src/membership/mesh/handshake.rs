@@ -191,7 +191,17 @@ impl Mesh {
         let id = hello.id;
         if let Some(old) = self.core.neighbours.establish(id, conn) {
             self.core.counters.replaced += 1;
-            let refusal = Refusal::new(RefusalCode::Replaced, "replaced by a newer connection");
+            let origin = |conn| {
+                let connection = self.core.neighbours.get(conn)?;
+                Some((connection.hello.as_ref()?.run, connection.remote?.ip()))
+            };
+            // The peer takes `Replaced` as a sign of a copy. A slow one may have given up the new
+            // connection already, so it cannot know that this was its own.
+            let code = match origin(old) == origin(conn) {
+                true => RefusalCode::Spare,
+                false => RefusalCode::Replaced,
+            };
+            let refusal = Refusal::new(code, "replaced by a newer connection");
             self.end(old, &refusal, now);
         }
         self.dialler.connected(&mut self.core, id);

@@ -108,10 +108,7 @@ fn simultaneous_dials_result_in_one_connection() {
     let (mut bench, mine, theirs) = dial_each_other(9);
     bench.say(theirs, &Message::Ready);
     bench.say(mine, &Message::Ready);
-    assert_eq!(
-        refusal(&bench.messages(theirs)),
-        Some(RefusalCode::Replaced)
-    );
+    assert_eq!(refusal(&bench.messages(theirs)), Some(RefusalCode::Spare));
     assert!(bench.messages(mine).contains(&Message::Welcome));
     bench.tell(mine, [entry(9, 1, &[5])]);
     assert_eq!(bench.reachability(), ["n9 reachable"]);
@@ -157,6 +154,15 @@ fn a_second_address_of_a_connected_node_is_refused() {
         .find(|view| view.target == named);
     assert_eq!(view.unwrap().state, TargetState::Peer(id(9)));
     assert_eq!(bench.reachability(), ["n9 reachable"]);
+}
+
+#[test]
+fn a_second_connection_of_the_same_router_is_no_sign_of_a_copy() {
+    let mut bench = Bench::new(&[]);
+    let old = bench.peer(&node(9, 1));
+    bench.take();
+    bench.peer(&node(9, 1));
+    assert_eq!(refusal(&bench.messages(old)), Some(RefusalCode::Spare));
 }
 
 #[test]
