@@ -63,7 +63,13 @@ fn i2_nothing_is_lost_while_the_router_is_killed() {
                 eventually("the router is back", || world.nodes[0].status().is_ok());
                 let up = u64::try_from(up.elapsed().as_micros()).unwrap();
                 pause = Duration::from_millis(100 + up % 700);
-                kills.fetch_add(1, Relaxed);
+                // On a slow machine, no request would end within such a pause.
+                if kills.fetch_add(1, Relaxed) % 2 == 1 {
+                    let goal = next.load(Relaxed) + PARALLEL;
+                    while next.load(Relaxed) < goal && !over.load(Relaxed) {
+                        thread::sleep(Duration::from_millis(10));
+                    }
+                }
             }
         });
         let results: Vec<_> = workers
