@@ -30,6 +30,9 @@ type Pair<'a> = (&'static str, Ends<'a>);
 /// Nodes come first, because the path MTUs that they learn must not harm pods.
 pub(crate) fn check(cluster: &Cluster) -> Result<()> {
     for of in [with_nodes, between_pods] {
+        // A sweep can fill a slow line until direct routes fail. When they return, Linux ends the
+        // connections that a NodePort has masqueraded meanwhile.
+        wait(|| cluster.check_status())?;
         let pairs = cluster.families().map(|family| of(cluster, family));
         let pairs = pairs.collect::<Result<Vec<_>>>()?.concat();
         let errors: Vec<_> = thread::scope(|scope| {
