@@ -30,6 +30,8 @@ pub struct TableWatch {
     generation: Option<u32>,
     /// The tables that existed after it, with their handles.
     present: BTreeMap<TableRef, u64>,
+    /// The tables that were deleted lately, and when.
+    missing: BTreeMap<TableRef, Instant>,
     /// Whether `weft capture` has a table. Its end may cause no transaction.
     has_capture: bool,
 }
@@ -45,11 +47,13 @@ impl TableWatch {
             names,
             generation: None,
             present: BTreeMap::new(),
+            missing: BTreeMap::new(),
             has_capture: false,
         })
     }
 
-    /// Whether a table is gone or was replaced since the last call.
+    /// Whether a table is gone or was replaced since the last call. For a while, each transaction
+    /// counts if a deleted table is still missing: it may have been restored and deleted again.
     ///
     /// # Errors
     /// The kernel does not answer.
@@ -69,9 +73,15 @@ impl TableWatch {
         }
         let mut before = self.present.iter();
         let lost = before.any(|(table, handle)| present.get(table) != Some(handle));
-        (self.generation, self.present) = (Some(generation), present);
-        self.has_capture = has_capture;
-        Ok(lost)
+        let (before, now) = (
+            std::mem::replace(&mut self.present, present),
+            Instant::now(),
+        );
+        self.missing.extend(before.into_keys().map(|it| (it, now)));
+        self.missing
+            .retain(|table, at| !self.present.contains_key(table) && now < *at + SETTLING_TIME);
+        (self.generation, self.has_capture) = (Some(generation), has_capture);
+        Ok(lost || !self.missing.is_empty())
     }
 }
 

@@ -149,6 +149,27 @@ fn deleted_rules_are_noticed_and_restored() {
     }
 }
 
+/// A restart of `nftables.service` flushes twice.
+#[test]
+#[ignore = "needs namespaces: .ci/test"]
+fn rules_that_are_deleted_again_between_two_looks_are_noticed() {
+    let mut cluster = cluster();
+    cluster.network_policies = vec![policy("{podSelector: {}}")];
+    let mut node = Node::new(&cluster, "node0");
+    node.enforce(&cluster);
+    let open = || TableWatch::open(vec![TableKind::Policy.name(BRIDGE)]);
+    let mut watch = node.netns.run(open).unwrap().unwrap();
+    assert!(!watch.lost().unwrap());
+    for sees_restores in [[false, false], [false, true], [true, false], [true, true]] {
+        for sees_restore in sees_restores {
+            flush(&node);
+            assert!(watch.lost().unwrap(), "{sees_restores:?}");
+            assert!(node.keeper.restore().unwrap());
+            assert!(!(sees_restore && watch.lost().unwrap()));
+        }
+    }
+}
+
 /// Each change between four kinds of isolation. A table that was replaced has another handle.
 #[test]
 #[ignore = "needs namespaces: .ci/test"]
