@@ -198,7 +198,7 @@ fn up(args: &UpArgs) -> anyhow::Result<ExitCode> {
     drop(progress);
     lock.remove().context("cannot remove the lock")?;
     let world = built?;
-    status::print(&world, false)?;
+    let routers = status::print(&world, false)?;
     print(&page::functions_off(&super::examine::functions_off(
         &world,
     )?))?;
@@ -212,7 +212,7 @@ fn up(args: &UpArgs) -> anyhow::Result<ExitCode> {
         return ui::serve(&world, &weft(), &interrupt);
     }
     Ok(match matrix.is_none_or(|matrix| matrix.ok) {
-        true => ExitCode::SUCCESS,
+        true => routers,
         false => ExitCode::FAILURE,
     })
 }
