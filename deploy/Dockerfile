@@ -3,7 +3,7 @@
 #   docker save -o weft-0.4.0.tar weft:0.4.0
 # The symbols of its binaries, for gdb, perf and addr2line:
 #   docker build -f deploy/Dockerfile --target debug -o symbols .
-FROM rust:1.95-bookworm AS build
+FROM rust:1.100-bookworm AS build
 WORKDIR /src
 COPY . .
 # Static, so that the image needs no other files. The flags are those of deploy/common.

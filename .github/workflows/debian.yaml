@@ -17,7 +17,7 @@ jobs:
     timeout-minutes: 240
     # The scripts need root, namespaces and Debian's packages.
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       # Docker's 64 MB of shared memory are too few for Chromium.
       options: --privileged --init --shm-size 2g
       # Tests mount overlays in /tmp, which cannot be an overlay itself.

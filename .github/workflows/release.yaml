@@ -17,7 +17,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     # The executables get the glibc that the tests ran with.
-    container: rust:1.95-bookworm
+    container: rust:1.100-bookworm
     permissions:
       contents: write
       packages: write

@@ -196,7 +196,7 @@ impl AttachmentRef {
         let bytes = self
             .container_id
             .bytes()
-            .chain([b'/'])
+            .chain(*b"/")
             .chain(self.ifname.bytes());
         digest(bytes)
     }

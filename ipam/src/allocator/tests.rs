@@ -192,8 +192,8 @@ proptest! {
                         model.used.iter().filter(|(_, has)| has.0 == k).map(|(&at, _)| at).collect();
                     let got = allocator.release(&key(k), now);
                     prop_assert_eq!(
-                        got.iter().map(|net| crate::range::number(net.addr())).collect::<BTreeSet<_>>(),
-                        gone.clone()
+                        &got.iter().map(|net| crate::range::number(net.addr())).collect::<BTreeSet<_>>(),
+                        &gone
                     );
                     for address in gone {
                         model.used.remove(&address);

@@ -1,4 +1,3 @@
-use std::os::fd::AsFd as _;
 use std::os::unix::fs::FileExt as _;
 use std::time::Duration;
 

@@ -281,8 +281,8 @@ impl Sample {
         let addresses = self.pick(&[vec![v4], vec![v6], vec![v4, v6]]);
         CapturedPackets {
             interfaces: self.some(["vw0123456789a".to_owned()]),
-            port: Some(53).filter(|_| self.flag()),
-            host: Some(self.pick(&addresses)).filter(|_| self.flag()),
+            port: self.flag().then_some(53),
+            host: self.flag().then(|| self.pick(&addresses)),
             addresses: addresses.into_iter().collect(),
         }
     }

@@ -57,7 +57,7 @@ fn every_verb_in_every_version() {
         assert!(pings(&pod.netns, v4(&world.pods[0]), 56));
 
         let mut with_prev = plain.clone();
-        with_prev["prevResult"] = result.clone();
+        with_prev["prevResult"] = result;
         match version {
             "0.3.1" => run("CHECK", with_prev.clone()).expect_error(1, "CHECK"),
             _ => run("CHECK", with_prev.clone()).expect_ok(),

@@ -48,8 +48,10 @@ impl Hostile {
             ends.insert(whole.first() + self.0.below(4096) as u128);
         }
         let ends: Vec<u128> = ends.into_iter().collect();
-        let pairs = ends.chunks_exact(2);
-        pairs.filter_map(|two| Range::new(two[0], two[1])).collect()
+        let pairs = ends.as_chunks().0.iter();
+        pairs
+            .filter_map(|&[start, end]| Range::new(start, end))
+            .collect()
     }
 
     fn held(&mut self) -> RangeSet {
