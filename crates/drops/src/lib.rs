@@ -96,7 +96,7 @@ impl Watch {
     ) -> Result<Self, Error> {
         let netns = std::fs::metadata("/proc/self/ns/net")?.ino();
         let types = Btf::from_sys_fs().map_err(|error| refused(&error.into()))?;
-        let loaded = EbpfLoader::new().btf(Some(&types)).load(OBJECT);
+        let loaded = EbpfLoader::new().btf(&types).load(OBJECT);
         let mut bpf = loaded.map_err(|error| refused(&error))?;
         for (name, networks) in ["clients", "servers"].into_iter().zip(ends) {
             let mut wanted = LpmTrie::try_from(map(&mut bpf, name))?;
@@ -105,16 +105,16 @@ impl Watch {
                     IpNet::V4(net) => (net.addr().to_ipv6_mapped(), 96 + net.prefix_len()),
                     IpNet::V6(net) => (net.addr(), net.prefix_len()),
                 };
-                wanted.insert(&Key::new(prefix_len.into(), address.octets()), 0_u8, 0)?;
+                wanted.insert(&Key::new(prefix_len.into(), address.octets()), &0_u8, 0)?;
             }
         }
         let mut wanted = HashMap::try_from(map(&mut bpf, "ports"))?;
         for port in ports {
-            wanted.insert(port.to_be(), 0_u8, 0)?;
+            wanted.insert(&port.to_be(), &0_u8, 0)?;
         }
         let mut wanted: HashMap<_, [u8; 6], u8> = HashMap::try_from(map(&mut bpf, "pods"))?;
         for pod in pods {
-            wanted.insert(pod.0, 0_u8, 0)?;
+            wanted.insert(&pod.0, &0_u8, 0)?;
         }
         for tracepoint in ["kfree_skb", "net_dev_queue"] {
             attach(&mut bpf, tracepoint).map_err(|error| refused(&error))?;

@@ -132,7 +132,7 @@ fn message(index: u32, address: IpNet) -> AddressMessage {
         }
         IpNet::V6(_) => {
             message.header.family = AddressFamily::Inet6;
-            message.header.flags = AddressHeaderFlags::Nodad;
+            message.header.flags = AddressHeaderFlags::NoDad;
         }
     }
     message

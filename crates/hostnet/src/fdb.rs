@@ -8,8 +8,8 @@ use netlink_packet_route::neighbour::{
     NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
 };
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
-use netlink_sys::protocols::NETLINK_ROUTE;
 use nix::libc;
+use nix::libc::NETLINK_ROUTE;
 use wire::Mac;
 
 use crate::addr::ip;

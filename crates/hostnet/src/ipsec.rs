@@ -3,8 +3,8 @@
 use std::io;
 
 use netlink_packet_core::NLM_F_REQUEST;
-use netlink_sys::protocols::NETLINK_XFRM;
 use nix::libc;
+use nix::libc::NETLINK_XFRM;
 
 use crate::netlink::int;
 use crate::netlink::socket::{Fault, Socket};

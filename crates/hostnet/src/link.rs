@@ -301,7 +301,7 @@ fn read(answer: &Answer<'_>) -> Result<Link, &'static str> {
         mtu: 0,
         up: flags.contains(LinkFlags::Up),
         running: flags.contains(LinkFlags::Running),
-        arp: !flags.contains(LinkFlags::Noarp),
+        arp: !flags.contains(LinkFlags::NoArp),
         master: None,
         kind: None,
         alias: None,

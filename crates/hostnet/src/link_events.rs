@@ -5,8 +5,8 @@ mod configuration;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, RawFd};
 
-use netlink_sys::protocols::NETLINK_ROUTE;
 use nix::libc;
+use nix::libc::NETLINK_ROUTE;
 
 use crate::Netlink;
 use crate::netlink::socket::Socket;

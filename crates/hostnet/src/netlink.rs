@@ -11,8 +11,8 @@ use std::io;
 use std::time::Duration;
 
 use netlink_packet_core::{
-    NLM_F_ACK, NLM_F_ACK_TLVS, NLM_F_CAPPED, NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_REQUEST,
-    NLMSG_ALIGNTO, NetlinkHeader, NetlinkMessage, NetlinkPayload, NlasIterator,
+    Emitable as _, EncodeError, NLM_F_ACK, NLM_F_ACK_TLVS, NLM_F_CAPPED, NLM_F_DUMP,
+    NLM_F_DUMP_INTR, NLM_F_REQUEST, NetlinkHeader, NetlinkMessage, NlaBuffer,
 };
 use netlink_packet_route::RouteNetlinkMessage;
 use nix::errno::Errno;
@@ -67,6 +67,14 @@ pub enum NetlinkError {
         operation: String,
         /// The system error.
         source: io::Error,
+    },
+    /// The request cannot be encoded.
+    #[error("{operation}: invalid request")]
+    Encode {
+        /// The operation and its object.
+        operation: String,
+        /// The invalid part.
+        source: EncodeError,
     },
     /// The reply is invalid.
     #[error("{operation}: invalid reply from the kernel ({field})")]
@@ -193,14 +201,14 @@ impl Netlink {
             field,
         };
         self.sequence = self.sequence.wrapping_add(1);
-        let mut header = NetlinkHeader::default();
-        header.flags = NLM_F_REQUEST | flags;
-        header.sequence_number = self.sequence;
-        let mut message = NetlinkMessage::new(header, NetlinkPayload::InnerMessage(message));
-        message.finalize();
+        let header = NetlinkHeader::new(NLM_F_REQUEST | flags, self.sequence, 0);
         self.request.clear();
-        self.request.resize(message.buffer_len(), 0);
-        message.serialize(&mut self.request);
+        NetlinkMessage::new(header, message.into())
+            .emit(&mut self.request)
+            .map_err(|source| NetlinkError::Encode {
+                operation: operation.to_string(),
+                source,
+            })?;
 
         let mut consistent = true;
         let outcome = self.socket.exchange(&self.request, |answer| {
@@ -297,11 +305,16 @@ impl<'a> Answer<'a> {
 }
 
 /// Parses attributes to type and value. Stops at the first truncated one.
-pub(crate) fn attributes(bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
-    NlasIterator::new(bytes).map_while(Result::ok).map(|nla| {
-        // The iterator has checked the length. `value()` would borrow the item.
-        let (kind, len) = (nla.kind(), usize::from(nla.length()));
-        (kind, &nla.into_inner()[ATTRIBUTE_HEADER_LEN..len])
+pub(crate) fn attributes(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
+    std::iter::from_fn(move || {
+        // An error would allocate.
+        if bytes.is_empty() {
+            return None;
+        }
+        let attribute = NlaBuffer::new(bytes).ok()?;
+        let next = usize::from(attribute.length()).next_multiple_of(ALIGN);
+        bytes = bytes.get(next..).unwrap_or_default();
+        Some((attribute.kind_bare(), attribute.value()))
     })
 }
 
@@ -336,11 +349,9 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of attempts for a consistent dump.
 const DUMP_ATTEMPTS: usize = 5;
 
-/// `struct nlattr`.
-const ATTRIBUTE_HEADER_LEN: usize = 4;
-/// `struct nlmsghdr`.
-const HEADER_LEN: usize = 16;
-const ALIGN: usize = NLMSG_ALIGNTO as usize;
+const HEADER_LEN: usize = NetlinkHeader::LEN;
+/// Of messages and attributes.
+const ALIGN: usize = 4;
 const NLMSG_NOOP: u16 = 1;
 pub(crate) const NLMSG_ERROR: u16 = 2;
 pub(crate) const NLMSG_DONE: u16 = 3;

@@ -354,7 +354,7 @@ impl Netlink {
         let mut message = message(route);
         message.header.protocol = RouteProtocol::Unspec;
         // Any.
-        message.header.scope = RouteScope::NoWhere;
+        message.header.scope = RouteScope::Nowhere;
         let operation = format_args!("delete the route that drops packets for {}", route.dst);
         for kind in DROPPING {
             message.header.kind = kind.into();
@@ -492,26 +492,20 @@ fn local_message(oif: u32, address: IpAddr, protocol: u8) -> RouteMessage {
 
 fn message(route: &Route) -> RouteMessage {
     let mut message = RouteMessage::default();
-    message.header = RouteHeader {
-        address_family: family(route.dst.addr()),
-        destination_prefix_length: route.dst.prefix_len(),
-        // Larger numbers are in the attribute only.
-        table: u8::try_from(route.table).unwrap_or(RouteHeader::RT_TABLE_UNSPEC),
-        protocol: route.protocol.into(),
-        // IPv4 requires this scope for routes without a gateway. IPv6 ignores it.
-        scope: match (route.scope, route.gateway) {
-            (Some(scope), _) => scope.into(),
-            (None, None) => RouteScope::Link,
-            (None, Some(_)) => RouteScope::Universe,
-        },
-        kind: RouteType::Unicast,
-        flags: if route.onlink {
-            RouteFlags::Onlink
-        } else {
-            RouteFlags::empty()
-        },
-        ..RouteHeader::default()
+    let header = &mut message.header;
+    header.address_family = family(route.dst.addr());
+    header.destination_prefix_length = route.dst.prefix_len();
+    // Larger numbers are in the attribute only.
+    header.table = u8::try_from(route.table).unwrap_or(RouteHeader::RT_TABLE_UNSPEC);
+    header.protocol = route.protocol.into();
+    // IPv4 requires this scope for routes without a gateway. IPv6 ignores it.
+    header.scope = match (route.scope, route.gateway) {
+        (Some(scope), _) => scope.into(),
+        (None, None) => RouteScope::Link,
+        (None, Some(_)) => RouteScope::Universe,
     };
+    header.kind = RouteType::Unicast;
+    header.flags.set(RouteFlags::OnLink, route.onlink);
     if route.dst.prefix_len() != 0 {
         message
             .attributes
@@ -534,7 +528,7 @@ fn message(route: &Route) -> RouteMessage {
         .extend(route.priority.map(RouteAttribute::Priority));
     let metrics: Vec<_> = [
         route.mtu.map(RouteMetric::Mtu),
-        route.advmss.map(RouteMetric::Advmss),
+        route.advmss.map(RouteMetric::AdvMss),
     ]
     .into_iter()
     .flatten()
@@ -621,7 +615,7 @@ fn read_any(answer: &Answer<'_>) -> Result<Option<(AnyRoute, Route)>, &'static s
         gateway: attributes.gateway,
         oif: attributes.oif,
         src: attributes.src,
-        onlink: RouteFlags::from_bits_retain(flags).contains(RouteFlags::Onlink),
+        onlink: RouteFlags::from_bits_retain(flags).contains(RouteFlags::OnLink),
         table: attributes.table.unwrap_or(table.into()),
         protocol,
         priority: attributes.priority,

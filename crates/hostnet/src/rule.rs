@@ -4,9 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::IpNet;
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL};
-use netlink_packet_route::rule::{
-    RuleAction, RuleAttribute, RuleHeader, RuleMessage, RulePortRange,
-};
+use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleMessage, RulePortRange};
 use netlink_packet_route::{AddressFamily, IpProtocol, RouteNetlinkMessage};
 use nix::errno::Errno;
 use nix::libc;
@@ -115,7 +113,7 @@ impl Netlink {
     /// Succeeds if the rule exists.
     pub fn add_any_rule(&mut self, any: &AnyRule, iif: Option<&str>) -> Result<(), NetlinkError> {
         let mut message = any.message();
-        let iif = iif.map(|name| RuleAttribute::Iifname(name.to_owned()));
+        let iif = iif.map(|name| RuleAttribute::IifName(name.to_owned()));
         message.attributes.extend(iif);
         let message = RouteNetlinkMessage::NewRule(message);
         let operation = format_args!("add {}", any.rule);
@@ -205,10 +203,7 @@ impl AnyRule {
         if let Some(port) = self.port {
             message.attributes.extend([
                 RuleAttribute::IpProtocol(IpProtocol::Udp),
-                RuleAttribute::DestinationPortRange(RulePortRange {
-                    start: port,
-                    end: port,
-                }),
+                RuleAttribute::DestinationPortRange(RulePortRange::new(port, port)),
             ]);
         }
         message
@@ -225,16 +220,13 @@ fn everywhere(network: IpNet) -> IpAddr {
 
 fn message(rule: &Rule) -> RuleMessage {
     let mut message = RuleMessage::default();
-    message.header = RuleHeader {
-        family: match rule.from {
-            IpNet::V4(_) => AddressFamily::Inet,
-            IpNet::V6(_) => AddressFamily::Inet6,
-        },
-        src_len: rule.from.prefix_len(),
-        dst_len: rule.to.prefix_len(),
-        action: RuleAction::ToTable,
-        ..RuleHeader::default()
+    message.header.family = match rule.from {
+        IpNet::V4(_) => AddressFamily::Inet,
+        IpNet::V6(_) => AddressFamily::Inet6,
     };
+    message.header.src_len = rule.from.prefix_len();
+    message.header.dst_len = rule.to.prefix_len();
+    message.header.action = RuleAction::ToTable;
     if rule.from.prefix_len() != 0 {
         let source = RuleAttribute::Source(rule.from.network());
         message.attributes.push(source);

@@ -70,7 +70,7 @@ pub const fn op(code: u32, k: u32, jt: u8, jf: u8) -> libc::sock_filter {
 impl Netlink {
     /// The kinds of all qdiscs, each with the index of its interface.
     pub fn qdiscs(&mut self) -> Result<Vec<(u32, String)>, NetlinkError> {
-        let message = RouteNetlinkMessage::GetQueueDiscipline(TcMessage::default());
+        let message = RouteNetlinkMessage::GetQdisc(TcMessage::default());
         let qdiscs = self.dump(format_args!("list qdiscs"), &message, |answer| {
             let mut attributes = answer.attributes(HEADER_LEN);
             let kind = attributes.find(|(kind, _)| *kind == libc::TCA_KIND);
@@ -92,7 +92,7 @@ impl Netlink {
     /// Gives an interface a `clsact`. Fails if it has a [`FilterQdisc`]. The kernel drops what the
     /// interface should send during this call.
     pub fn add_clsact(&mut self, index: u32) -> Result<(), NetlinkError> {
-        let message = RouteNetlinkMessage::NewQueueDiscipline(clsact(index));
+        let message = RouteNetlinkMessage::NewQdisc(clsact(index));
         let operation = format_args!("add the qdisc clsact to interface {index}");
         self.request(operation, message, NLM_F_CREATE | NLM_F_EXCL, ignore)
     }
@@ -102,21 +102,21 @@ impl Netlink {
         let mut message = TcMessage::with_index(index.cast_signed());
         message.header.parent = TcHandle::ROOT;
         message.attributes = vec![TcAttribute::Kind("noqueue".to_owned())];
-        let message = RouteNetlinkMessage::NewQueueDiscipline(message);
+        let message = RouteNetlinkMessage::NewQdisc(message);
         let operation = format_args!("add the qdisc noqueue to interface {index}");
         self.request(operation, message, NLM_F_CREATE | NLM_F_EXCL, ignore)
     }
 
     /// Deletes an interface's `clsact` with all filters. Succeeds if the interface is gone.
     pub fn del_clsact(&mut self, index: u32) -> Result<(), NetlinkError> {
-        let message = RouteNetlinkMessage::DelQueueDiscipline(clsact(index));
+        let message = RouteNetlinkMessage::DelQdisc(clsact(index));
         let operation = format_args!("delete the qdisc clsact of interface {index}");
         unless_missing(self.request(operation, message, 0, ignore))
     }
 
     /// The filters of all kinds at a hook.
     pub fn filters(&mut self, index: u32, hook: Hook) -> Result<Vec<Filter>, NetlinkError> {
-        let message = RouteNetlinkMessage::GetTrafficFilter(at(index, hook));
+        let message = RouteNetlinkMessage::GetFilter(at(index, hook));
         let operation = format_args!("list the filters of interface {index}");
         self.dump(operation, &message, |answer| {
             let (handle, info) = (number(answer, 8)?, number(answer, 16)?);
@@ -177,7 +177,7 @@ impl Netlink {
         let options = program.into_iter().chain([flags]).map(TcOption::Bpf);
         let options = TcAttribute::Options(options.collect());
         message.attributes.push(options);
-        let message = RouteNetlinkMessage::NewTrafficFilter(message);
+        let message = RouteNetlinkMessage::NewFilter(message);
         let operation = format_args!("add a BPF filter to interface {index}");
         self.request(operation, message, NLM_F_CREATE | NLM_F_REPLACE, ignore)
     }
@@ -187,7 +187,7 @@ impl Netlink {
         for hook in [Hook::Ingress, Hook::Egress] {
             // The kernel's error for an empty hook is EINVAL.
             if self.filters(index, hook)?.contains(&filter) {
-                let message = RouteNetlinkMessage::DelTrafficFilter(filter.message(index, hook));
+                let message = RouteNetlinkMessage::DelFilter(filter.message(index, hook));
                 let operation = format_args!("delete a BPF filter of interface {index}");
                 unless_missing(self.request(operation, message, 0, ignore))?;
             }
@@ -217,20 +217,14 @@ fn unless_missing(result: Result<(), NetlinkError>) -> Result<(), NetlinkError> 
 
 fn at(index: u32, hook: Hook) -> TcMessage {
     let mut message = TcMessage::with_index(index.cast_signed());
-    message.header.parent = TcHandle {
-        minor: hook as u16,
-        ..TcHandle::CLSACT
-    };
+    message.header.parent = TcHandle::new(TcHandle::CLSACT.major, hook as u16);
     message
 }
 
 fn clsact(index: u32) -> TcMessage {
     let mut message = TcMessage::with_index(index.cast_signed());
     message.header.parent = TcHandle::CLSACT;
-    message.header.handle = TcHandle {
-        minor: 0,
-        ..TcHandle::CLSACT
-    };
+    message.header.handle = TcHandle::new(TcHandle::CLSACT.major, 0);
     message.attributes = vec![TcAttribute::Kind(CLSACT.to_owned())];
     message
 }

@@ -136,7 +136,7 @@ impl Connections {
             if let Some(mac) = *mac {
                 // No interface has the index 0.
                 let port = self.netlink.port_of(bridge.index, mac)?.unwrap_or(0);
-                self.stations.insert(layout::station(mac), port, 0)?;
+                self.stations.insert(&layout::station(mac), &port, 0)?;
             }
             let is_auto = self.mode == Mode::Auto;
             let is_new = || self.flows.get(&layout::tuple(direction), 0).is_err();
@@ -189,7 +189,7 @@ impl Connections {
         self.conntrack.change_window(&there, change)?;
         flows.iter_mut().for_each(|flow| flow.start(now()));
         for (direction, flow) in entry.directions.iter().zip(flows) {
-            self.flows.insert(layout::tuple(direction), flow.0, 0)?;
+            self.flows.insert(&layout::tuple(direction), &flow.0, 0)?;
         }
         let admitted = Admitted {
             id: entry.connection.id,

@@ -70,7 +70,7 @@ impl Generation {
     fn write(&mut self) -> Result<(), Error> {
         let permit = self.permit.filter(|_| !self.is_paused);
         let control = self.settings.control(permit.map(|it| (self.number, it)));
-        Ok(self.control.0.set(0, control, 0)?)
+        Ok(self.control.0.set(0, &control, 0)?)
     }
 
     /// Lets the shortcut run for some seconds, or stops it. The next call follows within `tick`.

@@ -136,7 +136,6 @@ pub fn load(
     setrlimit(Resource::RLIMIT_MEMLOCK, RLIM_INFINITY, RLIM_INFINITY)
         .ignore("the limit may suffice, and otherwise loading fails");
     let mut bpf = EbpfLoader::new()
-        .btf(None)
         .map_max_entries("flows", connections::MOST_FLOWS)
         .load(OBJECT)
         .map_err(refused)?;

@@ -58,7 +58,7 @@ impl Peers {
             if usize::from(place) == self.places.len() {
                 self.places.push(Default::default());
             }
-            self.peers.insert(layout::address(address), place, 0)?;
+            self.peers.insert(&layout::address(address), &place, 0)?;
             self.places[usize::from(place)].0 = Some(address);
         }
         Ok(has_left)

@@ -152,6 +152,7 @@ fn edns(size: u16, cookie: &[u8]) -> Option<OPT<'static>> {
         opt_codes: cookie.into_iter().collect(),
         udp_packet_size: size,
         version: 0,
+        flags: 0,
     })
 }
 

@@ -12,7 +12,7 @@ use hostnet::tap::{Offloads, Tap, TapOptions, TapQueue};
 use lab::inside::shell;
 use nix::poll::{PollFd, PollFlags, poll};
 use rand_chacha::ChaCha8Rng;
-use rand_chacha::rand_core::{RngCore as _, SeedableRng as _};
+use rand_chacha::rand_core::{Rng as _, SeedableRng as _};
 
 /// Frames in each direction. Further ones wait in the TAP, which holds as many.
 const CAPACITY: usize = 10_000;

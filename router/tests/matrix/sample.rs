@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use rand_chacha::ChaCha8Rng;
-use rand_chacha::rand_core::{RngCore as _, SeedableRng as _};
+use rand_chacha::rand_core::{Rng as _, SeedableRng as _};
 
 /// All combinations.
 pub(crate) fn all(sizes: &[usize]) -> Vec<Vec<usize>> {

@@ -55,7 +55,7 @@ impl Netlink {
         let mut message = new(
             request.host,
             InfoKind::Veth,
-            Some(InfoData::Veth(InfoVeth::Peer(peer))),
+            Some(InfoData::Veth(vec![InfoVeth::Peer(peer)])),
         )?;
         message
             .attributes
@@ -101,9 +101,9 @@ impl Netlink {
             InfoVxlan::Port(options.port),
             InfoVxlan::Ttl(options.ttl),
             InfoVxlan::Learning(options.learning),
-            InfoVxlan::UDPCsum(options.udp_csum),
-            InfoVxlan::UDPZeroCsumTX(!options.udp_csum),
-            InfoVxlan::UDPZeroCsumRX(!options.udp_csum),
+            InfoVxlan::UdpCsum(options.udp_csum),
+            InfoVxlan::UdpZeroCsumTx(!options.udp_csum),
+            InfoVxlan::UdpZeroCsumRx(!options.udp_csum),
             InfoVxlan::Ageing(options.ageing),
             InfoVxlan::Limit(options.max_entries),
         ];
@@ -150,13 +150,13 @@ impl Netlink {
     /// Enables ARP and NDP.
     pub fn set_arp(&mut self, index: u32) -> Result<(), NetlinkError> {
         let mut message = of(index);
-        message.header.change_mask = LinkFlags::Noarp;
+        message.header.change_mask = LinkFlags::NoArp;
         self.set(format_args!("enable ARP on interface {index}"), message)
     }
 
     /// Turns the carrier of a TAP on.
     pub fn set_carrier(&mut self, index: u32) -> Result<(), NetlinkError> {
-        let message = with(index, LinkAttribute::Carrier(1));
+        let message = with(index, LinkAttribute::Carrier(true));
         self.set(
             format_args!("turn on the carrier of interface {index}"),
             message,

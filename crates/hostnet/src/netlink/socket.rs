@@ -40,11 +40,11 @@ pub(crate) enum Fault {
 
 impl Socket {
     /// Opens a socket that receives datagrams of up to `len` bytes, and has no timeout.
-    pub(crate) fn open(protocol: isize, len: usize) -> io::Result<Self> {
+    pub(crate) fn open(protocol: i32, len: usize) -> io::Result<Self> {
         Self::connect(netlink_sys::Socket::new(protocol)?, len)
     }
 
-    fn connect(mut inner: netlink_sys::Socket, len: usize) -> io::Result<Self> {
+    fn connect(inner: netlink_sys::Socket, len: usize) -> io::Result<Self> {
         inner.bind_auto()?;
         // Port 0 is the kernel.
         inner.connect(&SocketAddr::new(0, 0))?;
@@ -54,7 +54,7 @@ impl Socket {
 
     /// Continues with a socket that another process has opened.
     pub(crate) fn inherit(socket: OwnedFd, len: usize) -> Self {
-        let (inner, datagram) = (crate::sys::socket::netlink(socket), vec![0; len]);
+        let (inner, datagram) = (socket.into(), vec![0; len]);
         Self { inner, datagram }
     }
 
@@ -65,12 +65,12 @@ impl Socket {
 
     /// Sends a datagram that gets no reply.
     pub(crate) fn send(&self, request: &[u8]) -> io::Result<()> {
-        retry(|| self.inner.send(request, 0)).map(drop)
+        self.inner.send(request, 0).map(drop)
     }
 
     /// Prepares a new socket to wait at most [`TIMEOUT`] for a reply.
     pub(crate) fn for_requests(new: OwnedFd) -> io::Result<Self> {
-        let socket = Self::connect(crate::sys::socket::netlink(new), DATAGRAM_LEN)?;
+        let socket = Self::connect(new.into(), DATAGRAM_LEN)?;
         // Optional: errors without a copy of the request.
         socket
             .inner
@@ -84,7 +84,7 @@ impl Socket {
     /// Asks for error messages, and for dumps that the kernel filters if it can (Linux 4.20).
     pub(super) fn set_strict(&self) -> io::Result<()> {
         self.inner
-            .set_netlink_get_strict_chk(true)
+            .set_netlink_strict_chk(true)
             .or_warn("cannot have the kernel filter netlink dumps");
         self.inner.set_ext_ack(true)
     }
@@ -100,7 +100,7 @@ impl Socket {
         request: &[u8],
         mut each: impl FnMut(&Answer<'_>) -> Option<T>,
     ) -> Result<T, Fault> {
-        retry(|| self.inner.send(request, 0)).map_err(Fault::Io)?;
+        self.inner.send(request, 0).map_err(Fault::Io)?;
         loop {
             for answer in self.receive(Wait::Yes).map_err(Fault::Io)? {
                 if let Some(outcome) = each(&answer.map_err(Fault::Malformed)?) {
@@ -119,7 +119,7 @@ impl Socket {
             Wait::Yes => libc::MSG_TRUNC,
             Wait::No => libc::MSG_TRUNC | libc::MSG_DONTWAIT,
         };
-        let len = retry(|| self.inner.recv(&mut &mut self.datagram[..], flags))?;
+        let len = self.inner.recv(&mut self.datagram, flags)?;
         let mut rest = self.datagram.get(..len).ok_or("truncated");
         Ok(std::iter::from_fn(move || {
             match std::mem::replace(&mut rest, Ok(&[])) {
@@ -139,7 +139,7 @@ impl Socket {
     pub(crate) fn discard(&self) -> Option<u32> {
         // The port ends the header (netlink(7)).
         let mut header = [0; 16];
-        let read = retry(|| self.inner.recv(&mut &mut header[..], libc::MSG_DONTWAIT));
+        let read = self.inner.recv(&mut header, libc::MSG_DONTWAIT);
         let [.., a, b, c, d] = header;
         read.as_ref()
             .err()
@@ -149,8 +149,7 @@ impl Socket {
 
     /// The port, once the socket has one.
     pub(crate) fn port(&self) -> Option<u32> {
-        let mut address = SocketAddr::new(0, 0);
-        self.inner.get_address(&mut address).ok()?;
+        let address = self.inner.local_addr().ok()?;
         Some(address.port_number()).filter(|port| *port != 0)
     }
 }
@@ -164,14 +163,4 @@ impl AsFd for Socket {
 /// Whether the kernel has dropped messages because the queue was full. Earlier ones are still queued.
 pub(crate) fn is_overflow(error: &io::Error) -> bool {
     error.raw_os_error() == Some(libc::ENOBUFS)
-}
-
-/// Repeats a call that was interrupted by a signal.
-fn retry<T>(mut call: impl FnMut() -> io::Result<T>) -> io::Result<T> {
-    loop {
-        match call() {
-            Err(e) if e.kind() == io::ErrorKind::Interrupted => {}
-            result => return result,
-        }
-    }
 }

@@ -5,8 +5,8 @@ use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
 
 use netlink_packet_core::NLM_F_ACK;
-use netlink_sys::protocols::NETLINK_NETFILTER;
 use nix::errno::Errno;
+use nix::libc::NETLINK_NETFILTER;
 
 use super::message::{Kind, Messages};
 use super::socket::{NFGENMSG, NftError};

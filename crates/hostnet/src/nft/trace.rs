@@ -5,7 +5,7 @@ use std::io;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::os::fd::{AsFd, BorrowedFd};
 
-use netlink_sys::protocols::NETLINK_NETFILTER;
+use nix::libc::NETLINK_NETFILTER;
 
 use super::change::{encode_ingress_chain, encode_rules};
 use super::foreign::comment;

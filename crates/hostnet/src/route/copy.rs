@@ -117,7 +117,7 @@ impl Netlink {
             table,
             // Both match any route.
             protocol: libc::RTPROT_UNSPEC,
-            scope: Some(RouteScope::NoWhere.into()),
+            scope: Some(RouteScope::Nowhere.into()),
             ..Route::to(destination.into())
         })
     }

@@ -1,7 +1,7 @@
 //! Socket calls with raw addresses and options.
 
 use std::io;
-use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd as _, IntoRawFd as _, OwnedFd};
+use std::os::fd::{AsRawFd, BorrowedFd};
 
 use nix::libc;
 
@@ -88,9 +88,3 @@ const MEMINFO_LEN: libc::socklen_t = size_of::<[u32; MEMINFO_VARS]>() as libc::s
 /// Length of an int in the kernel's type.
 #[expect(clippy::cast_possible_truncation, reason = "an int has 4 bytes")]
 const INT_LEN: libc::socklen_t = size_of::<libc::c_int>() as libc::socklen_t;
-
-/// Wraps a netlink socket.
-pub(crate) fn netlink(fd: OwnedFd) -> netlink_sys::Socket {
-    // SAFETY: the descriptor is open, and `into_raw_fd` gives up its only owner.
-    unsafe { netlink_sys::Socket::from_raw_fd(fd.into_raw_fd()) }
-}

@@ -5,7 +5,7 @@ use std::io;
 use std::sync::{Arc, Mutex};
 
 use proptest::prelude::*;
-use redb::StorageBackend;
+use redb::{BackendError, StorageBackend};
 
 use super::*;
 use crate::state::small_disk::on_small_disk;
@@ -363,19 +363,19 @@ impl FaultyDisk {
 
 #[expect(clippy::unwrap_in_result, reason = "the test injects these faults")]
 impl StorageBackend for FaultyDisk {
-    fn len(&self) -> io::Result<u64> {
+    fn len(&self) -> Result<u64, BackendError> {
         Ok(self.0.lock().unwrap().view.len() as u64)
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         let state = self.0.lock().unwrap();
         let from = usize::try_from(offset).unwrap();
         let bytes = state.view.get(from..from + out.len());
-        out.copy_from_slice(bytes.ok_or(io::ErrorKind::UnexpectedEof)?);
+        out.copy_from_slice(bytes.ok_or(io::Error::from(io::ErrorKind::UnexpectedEof))?);
         Ok(())
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
         let mut state = self.counted()?;
         let len = usize::try_from(len).unwrap();
         state.view.resize(len, 0);
@@ -383,14 +383,14 @@ impl StorageBackend for FaultyDisk {
         Ok(())
     }
 
-    fn sync_data(&self) -> io::Result<()> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         let mut state = self.counted()?;
         state.durable = state.view.clone();
         state.pending.clear();
         Ok(())
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         let mut state = self.counted()?;
         let at = usize::try_from(offset).unwrap();
         if state.view.len() < at + data.len() {
