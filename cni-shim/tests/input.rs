@@ -3,6 +3,7 @@
 
 mod common;
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
@@ -116,7 +117,7 @@ fn assert_answered((status, stdout, stderr): &(u8, Vec<u8>, String)) {
     assert_eq!(*status, 1);
     let error: Value = serde_json::from_slice(stdout).expect("an error is JSON");
     let code = error["code"].as_u64().expect("an error has a code");
-    assert!(matches!(code, 1..=7 | 11 | 50 | 51 | 100..=103), "{error}");
+    assert_matches!(code, 1..=7 | 11 | 50 | 51 | 100..=103, "{error}");
     assert!(
         !error["msg"]
             .as_str()

@@ -367,6 +367,8 @@ fn bad(field: &'static str, value: String) -> DecodeError {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use proptest::prelude::*;
 
     use super::*;
@@ -461,10 +463,7 @@ mod tests {
                 .to_string();
             assert!(error.contains(says), "{error}");
         }
-        assert!(matches!(
-            Delta::decode(&[0xff]),
-            Err(DecodeError::Malformed(_))
-        ));
+        assert_matches!(Delta::decode(&[0xff]), Err(DecodeError::Malformed(_)));
     }
 
     /// Routers ignore more than 256 bytes of blocks in a mesh entry.

@@ -224,6 +224,8 @@ fn as_chunk(error: HttpError) -> HttpError {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use proptest::prelude::*;
 
     use super::*;
@@ -292,13 +294,10 @@ mod tests {
             assert!(read(bytes).is_err(), "{}", String::from_utf8_lossy(bytes));
         }
         let endless = [b"HTTP/1.1 200 OK\r\n".to_vec(), b"x: y\r\n".repeat(4096)].concat();
-        assert!(matches!(read(&endless), Err(HttpError::HeadTooLong)));
+        assert_matches!(read(&endless), Err(HttpError::HeadTooLong));
         let mut large = b"HTTP/1.1 200 OK\r\n\r\n".to_vec();
         large.resize(large.len() + MAX_BODY + 1, b' ');
-        assert!(matches!(
-            read_answer(&mut &large[..]),
-            Err(HttpError::TooLong)
-        ));
+        assert_matches!(read_answer(&mut &large[..]), Err(HttpError::TooLong));
     }
 
     proptest! {

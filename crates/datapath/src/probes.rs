@@ -207,6 +207,8 @@ impl Prober {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     /// I6: probes that exceed the queue are counted and dropped. The oldest stay, and new ones are
@@ -277,6 +279,6 @@ mod tests {
         assert_eq!(counters.dropped(DropReason::HandshakeForged), forged);
         control.keys(from, KeyEvent::Lost);
         let last = std::iter::from_fn(|| waiting.try_recv().ok()).last();
-        assert!(matches!(last, Some(SealEvent::News(_, KeyEvent::Lost))));
+        assert_matches!(last, Some(SealEvent::News(_, KeyEvent::Lost)));
     }
 }

@@ -137,6 +137,7 @@ pub fn close_first(socket: UnixStream) -> UnixStream {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::sync::atomic::Ordering::Relaxed;
 
     use super::*;
@@ -149,7 +150,7 @@ mod tests {
         send(&near, b'a', &[]).unwrap();
         send(&near, b'b', &[words.as_fd()]).unwrap();
         drop(near);
-        assert!(matches!(receive(&far), Ok(Some((b'a', none))) if none.is_empty()));
+        assert_matches!(receive(&far), Ok(Some((b'a', none))) if none.is_empty());
         let (byte, mut descriptors) = receive(&far).unwrap().unwrap();
         let same = Words::open(descriptors.remove(0)).unwrap();
         same.get()[999].fetch_add(1, Relaxed);

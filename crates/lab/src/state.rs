@@ -172,6 +172,8 @@ fn is_same_file(file: &File, path: &Path) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     /// A name for a lab that only this test uses.
@@ -186,7 +188,7 @@ mod tests {
         let lock = LabLock::take(&lab).unwrap();
         let refused = LabLock::take(&lab).unwrap_err();
         let pid = std::process::id().to_string();
-        assert!(matches!(&refused, LockError::Held { holder: Some(holder) } if *holder == pid));
+        assert_matches!(&refused, LockError::Held { holder: Some(holder) } if *holder == pid);
         assert!(refused.to_string().contains(&pid), "{refused}");
         lock.remove().unwrap();
         assert!(!layout::dir_of(&lab).exists());

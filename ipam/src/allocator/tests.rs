@@ -1,5 +1,6 @@
 //! Compares the allocator with a naive model, and checks each of its errors.
 
+use std::assert_matches;
 use std::collections::BTreeSet;
 
 use proptest::prelude::*;
@@ -347,10 +348,10 @@ fn a_released_address_is_reused_last() {
             "lowest first, then the oldest hold-down"
         );
     }
-    assert!(matches!(
+    assert_matches!(
         a.allocate(&key(9), None, before),
         Err(AllocateError::Full { .. })
-    ));
+    );
     a.release(&key(8), before);
     a.release(&key(3), before);
     assert_eq!(

@@ -1,5 +1,7 @@
 //! Property tests of rings, compared with a plain list that has one claim per address.
 
+use std::assert_matches;
+
 use proptest::prelude::*;
 
 use super::*;
@@ -288,14 +290,14 @@ fn merged_delta(ring: &Ring, delta: &Delta) -> Ring {
 fn another_universe_is_not_merged() {
     let mut ring = Ring::undecided(universe("10.32.0.0/12"));
     let other = Ring::undecided(universe("10.0.0.0/8"));
-    assert!(matches!(
+    assert_matches!(
         ring.merge(&other.delta()),
         Err(MergeError::OtherUniverse { .. })
-    ));
-    assert!(matches!(
+    );
+    assert_matches!(
         ring.answer(&other.digest()),
         Err(MergeError::OtherUniverse { .. })
-    ));
+    );
 }
 
 #[test]
@@ -326,10 +328,7 @@ fn a_ring_with_too_many_tokens_is_not_merged() {
         segments,
         roster: Roster::new(),
     };
-    assert!(matches!(
-        ring.merge(&many),
-        Err(MergeError::TooFragmented { .. })
-    ));
+    assert_matches!(ring.merge(&many), Err(MergeError::TooFragmented { .. }));
     assert_eq!(ring, before);
 }
 
@@ -395,14 +394,14 @@ fn versions_at_the_limit_are_an_error() {
         roster: Roster::new(),
     })
     .unwrap();
-    assert!(matches!(
+    assert_matches!(
         ring.give(range, &owner, &name("b")),
         Err(EditError::Exhausted { .. })
-    ));
-    assert!(matches!(
+    );
+    assert_matches!(
         ring.take_over(&owner, &name("b")),
         Err(EditError::Exhausted { .. })
-    ));
+    );
 }
 
 /// A node block belongs to its owner until it is freed. It is neither taken over nor coalesced.

@@ -1,3 +1,4 @@
+use std::assert_matches;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -315,7 +316,7 @@ fn negative_answers_have_a_start_of_authority() {
             assert_eq!((found.rcode(), found.answers.len()), (rcode, 0));
             let soa = &found.name_servers[0];
             assert!(soa.name.to_string().eq_ignore_ascii_case(zone), "{soa:?}");
-            assert!(matches!(&soa.rdata, RData::SOA(soa) if soa.minimum == 1));
+            assert_matches!(&soa.rdata, RData::SOA(soa) if soa.minimum == 1);
         }
     }
 }

@@ -1,3 +1,5 @@
+use std::assert_matches;
+
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::select;
@@ -52,7 +54,7 @@ fn only_another_mtu_waits_for_running_containers() {
             ..wanted()
         };
         assert_eq!(wanted.step(Some(&empty)), Step::Remove);
-        assert!(matches!(wanted.step(Some(&used)), Step::Postpone(text) if text.contains("1450")));
+        assert_matches!(wanted.step(Some(&used)), Step::Postpone(text) if text.contains("1450"));
         change(&mut wanted);
         assert_eq!(wanted.step(Some(&used)), Step::Remove);
         assert_eq!(wanted.step(Some(&made(&wanted, Value::Null))), Step::Keep);

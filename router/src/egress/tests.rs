@@ -1,3 +1,4 @@
+use std::assert_matches;
 use std::time::Duration;
 
 use mesh::links::LinkState;
@@ -142,7 +143,7 @@ fn standby_serves_other_nodes_while_its_own_pods_take_the_first_gateway() {
     assert_eq!(routed(&plan), Some(2));
     let served = &plan.steered[1];
     assert_eq!(*served.pods, [IpAddr::from([10, 32, 2, 2])].into());
-    assert!(matches!(served.exit, Exit::Here(_, own) if own == egress_address(3)));
+    assert_matches!(served.exit, Exit::Here(_, own) if own == egress_address(3));
 }
 
 #[test]

@@ -74,6 +74,8 @@ pub fn make_dir(dir: &Path) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[tokio::test]
@@ -85,13 +87,13 @@ mod tests {
             fs::metadata(&path).unwrap().permissions().mode() & 0o777,
             0o660
         );
-        assert!(matches!(bind(&path), Err(SocketError::Live(_))));
+        assert_matches!(bind(&path), Err(SocketError::Live(_)));
         drop(first);
         lab::probe::eventually("the socket is replaced", || bind(&path).is_ok());
 
         let file = dir.path().join("file");
         fs::write(&file, "mine").unwrap();
-        assert!(matches!(bind(&file), Err(SocketError::NotSocket(_))));
+        assert_matches!(bind(&file), Err(SocketError::NotSocket(_)));
         assert_eq!(fs::read(&file).unwrap(), b"mine");
     }
 }

@@ -82,6 +82,7 @@ fn pauses([first, longest]: [Duration; 2]) -> ResetTimerBackoff<ExponentialBacko
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::collections::BTreeSet;
 
     use kube::core::Status;
@@ -162,10 +163,7 @@ mod tests {
         let gone = Err(watcher::Error::WatchError(status(410)));
         let reports = reports(vec![gone, Ok(Event::Init)], Duration::ZERO);
         // With a pause, or all nodes would list at once.
-        assert!(
-            matches!(reports[..], [(Watched::Event(Event::Init), at)] if at >= PAUSES[0]),
-            "{reports:?}"
-        );
+        assert_matches!(reports[..], [(Watched::Event(Event::Init), at)] if at >= PAUSES[0], "{reports:?}");
     }
 
     #[test]

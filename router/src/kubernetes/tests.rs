@@ -7,6 +7,7 @@ mod registrations;
 mod secret;
 mod takeover;
 
+use std::assert_matches;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
@@ -366,10 +367,7 @@ async fn refused_list_is_reported_until_one_succeeds() {
     // Several turns of the reconciler.
     tokio::time::sleep(Duration::from_millis(200)).await;
     let report = running.actions.report.lock().unwrap().clone();
-    assert!(
-        matches!(&report, Some(Report::Trouble(why)) if why.contains("watch the nodes (status 403)")),
-        "{report:?}"
-    );
+    assert_matches!(&report, Some(Report::Trouble(why)) if why.contains("watch the nodes (status 403)"));
 }
 
 /// A restarted API server answers so. The list that follows may take a while.

@@ -85,6 +85,8 @@ pub(super) fn ending(status: WaitStatus) -> Ending {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use nix::sys::signal::Signal;
     use nix::unistd::Pid;
 
@@ -104,7 +106,7 @@ mod tests {
             WaitStatus::Exited(pid, i32::from(PANICKED)),
             WaitStatus::Signaled(pid, Signal::SIGABRT, true),
         ] {
-            assert!(matches!(ending(status), Ending::Crash(_)), "{status:?}");
+            assert_matches!(ending(status), Ending::Crash(_), "{status:?}");
         }
     }
 }

@@ -1,5 +1,6 @@
 //! `weft trace` names the place where real packets end.
 
+use std::assert_matches;
 use std::io::{Read as _, Write as _};
 use std::net::{IpAddr, SocketAddr, TcpStream, UdpSocket};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -432,10 +433,7 @@ fn ends_without_a_foreign_rule_are_named() {
         true,
         || trace(&nodes[1], name(client), outside, "tcp"),
     );
-    assert!(
-        matches!(&causes(&report)[..], [one] if one.starts_with("node1 dropped by routing")),
-        "{report:#?}"
-    );
+    assert_matches!(&causes(&report)[..], [one] if one.starts_with("node1 dropped by routing"), "{report:#?}");
 }
 
 /// The causes of a trace while `turn` repeats in the first pod.

@@ -1,5 +1,7 @@
 //! The views without a browser.
 
+use std::assert_matches;
+
 use control::{
     ClusterView, EndKind, FlowQuery, FlowVerdict, FlowsBy, PeerState, PolicyQuestion, Problem,
     Survey, SurveyRequest, problems,
@@ -185,7 +187,7 @@ fn workload_lists_its_own_clients_failed_first() {
     let answer = views::pod(&asked.seen(), "payments/postgres").unwrap();
     assert_eq!(answer.command, "weft flows payments/postgres");
     let clients = &answer.view.clients;
-    assert!(matches!(clients[0].verdict, FlowVerdict::Denied { .. }));
+    assert_matches!(clients[0].verdict, FlowVerdict::Denied { .. });
     assert!(
         clients
             .iter()

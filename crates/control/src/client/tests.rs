@@ -1,3 +1,4 @@
+use std::assert_matches;
 use std::io::{Read, Write};
 use std::os::unix::net::UnixListener;
 use std::thread::{self, JoinHandle};
@@ -67,7 +68,7 @@ fn patient_client_reaches_the_next_router() {
     assert_eq!(std::mem::replace(&mut patient.patience, PATIENCE), HANDOVER);
     let asking = thread::spawn(move || patient.names());
     drop((last.accept().unwrap(), last));
-    assert!(matches!(client.names(), Err(ClientError::Connect { .. })));
+    assert_matches!(client.names(), Err(ClientError::Connect { .. }));
     thread::sleep(5 * LOOK);
     std::fs::rename(next.socket(), socket).unwrap();
     assert!(asking.join().unwrap().unwrap().is_empty());
@@ -101,7 +102,7 @@ fn missing_router_has_a_remedy() {
     let dir = tempfile::tempdir().unwrap();
     let socket = dir.path().join("weft.sock");
     let error = Client::new(&socket, PATIENCE).status().unwrap_err();
-    assert!(matches!(error, ClientError::Connect { .. }));
+    assert_matches!(error, ClientError::Connect { .. });
     let text = error.to_string();
     assert!(text.contains(socket.to_str().unwrap()), "{text}");
     assert!(
@@ -120,7 +121,7 @@ fn missing_router_has_a_remedy() {
     );
 
     let long = Client::new("/".repeat(200), PATIENCE).status().unwrap_err();
-    assert!(matches!(long, ClientError::Connect { .. }), "{long}");
+    assert_matches!(long, ClientError::Connect { .. }, "{long}");
 }
 
 /// For example when a router is being replaced. The call can then be repeated.
@@ -133,7 +134,7 @@ fn unread_call_is_a_connect_error() {
     let asking = thread::spawn(move || client.status().unwrap_err());
     drop(listener.accept().unwrap());
     let error = asking.join().unwrap();
-    assert!(matches!(error, ClientError::Connect { .. }), "{error}");
+    assert_matches!(error, ClientError::Connect { .. }, "{error}");
 }
 
 #[test]
@@ -145,7 +146,7 @@ fn hanging_router_times_out() {
     listener.listen(4).unwrap();
     let client = Client::new(&socket, Duration::from_millis(100));
     let error = client.status().unwrap_err();
-    assert!(matches!(error, ClientError::Deadline { .. }), "{error}");
+    assert_matches!(error, ClientError::Deadline { .. }, "{error}");
 
     // With a full backlog, connecting blocks too.
     let mut waiting = Vec::new();
@@ -156,7 +157,7 @@ fn hanging_router_times_out() {
         }
         assert!(waiting.len() < 100, "the backlog does not fill");
     };
-    assert!(matches!(full, ClientError::Deadline { .. }), "{full}");
+    assert_matches!(full, ClientError::Deadline { .. }, "{full}");
 }
 
 #[test]
@@ -174,7 +175,7 @@ fn deadline_includes_slow_answers() {
     let error = Client::new(&socket, Duration::from_millis(200))
         .status()
         .unwrap_err();
-    assert!(matches!(error, ClientError::Deadline { .. }), "{error}");
+    assert_matches!(error, ClientError::Deadline { .. }, "{error}");
     server.join().unwrap();
 }
 
@@ -184,10 +185,7 @@ fn router_that_dies_before_its_answer_ends_is_not_another_version() {
     for length in 0..=answer.len() {
         let (_dir, client, server) = serve_once(&answer[..length]);
         let error = client.status().unwrap_err();
-        assert!(
-            matches!(error, ClientError::Closed { .. }),
-            "{length}: {error}"
-        );
+        assert_matches!(error, ClientError::Closed { .. }, "{length}: {error}");
         server.join().unwrap();
     }
 }
@@ -201,7 +199,7 @@ fn another_server_is_a_protocol_error() {
     ] {
         let (_dir, client, server) = serve_once(answer);
         let error = client.status().unwrap_err();
-        assert!(matches!(error, ClientError::Protocol { .. }), "{error}");
+        assert_matches!(error, ClientError::Protocol { .. }, "{error}");
         assert!(error.to_string().contains("same version"), "{error}");
         server.join().unwrap();
     }

@@ -1,3 +1,4 @@
+use std::assert_matches;
 use std::net::{SocketAddr, UdpSocket};
 
 use hostnet::fdb::{FdbChange, FdbEntry, FdbMonitor};
@@ -314,7 +315,7 @@ fn errors_name_the_operation_and_the_object() {
     );
     for name in ["", "a name", "x/y", "sixteen-bytes-it", "."] {
         let error = netlink.link(name).unwrap_err();
-        assert!(matches!(error, NetlinkError::BadName { .. }), "{error}");
+        assert_matches!(error, NetlinkError::BadName { .. }, "{error}");
     }
     assert_eq!(netlink.link("none").unwrap(), None);
     assert_eq!(netlink.link_by_index(4711).unwrap(), None);

@@ -1,3 +1,4 @@
+use std::assert_matches;
 use std::fs;
 use std::path::Path;
 use std::process::Command;
@@ -29,7 +30,7 @@ fn a_namespace_is_created_entered_and_removed() {
     NetNs::remove(&world.name).unwrap();
     assert!(!NetNs::path(&world.name).exists());
     let error = NetNs::open(&NetNs::path(&world.name)).unwrap_err();
-    assert!(matches!(error, NetNsError::Missing { .. }), "{error}");
+    assert_matches!(error, NetNsError::Missing { .. }, "{error}");
 }
 
 #[test]
@@ -62,11 +63,11 @@ fn a_panic_inside_is_propagated() {
 #[test]
 fn files_other_than_namespaces_are_rejected() {
     let error = |path: &str| NetNs::open(Path::new(path)).unwrap_err();
-    assert!(matches!(
+    assert_matches!(
         error("/run/netns/no-such-namespace"),
         NetNsError::Missing { .. }
-    ));
-    assert!(matches!(error("/dev/null/x"), NetNsError::Missing { .. }));
+    );
+    assert_matches!(error("/dev/null/x"), NetNsError::Missing { .. });
     for path in ["/dev/null", "/proc/self/status", "/proc/self/ns/mnt", "/"] {
         let error = error(path);
         assert_eq!(
@@ -81,15 +82,12 @@ fn files_other_than_namespaces_are_rejected() {
 fn names_are_unique_and_valid_file_names() {
     let world = World::new();
     let error = NetNs::create(&world.name).unwrap_err();
-    assert!(
-        matches!(&error, NetNsError::Exists { name } if *name == world.name),
-        "{error}"
-    );
+    assert_matches!(&error, NetNsError::Exists { name } if *name == world.name, "{error}");
     // The first namespace still works.
     world.run(|| ());
     for name in ["", ".", "..", "a/b", &"x".repeat(256)] {
         let error = NetNs::create(name).unwrap_err();
-        assert!(matches!(error, NetNsError::BadName { .. }), "{error}");
+        assert_matches!(error, NetNsError::BadName { .. }, "{error}");
         assert!(NetNs::remove(name).is_err());
     }
 }

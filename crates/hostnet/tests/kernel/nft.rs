@@ -1,3 +1,4 @@
+use std::assert_matches;
 use std::collections::BTreeSet;
 use std::net::UdpSocket;
 use std::process::Command;
@@ -143,8 +144,9 @@ fn elements_are_changed_individually() {
         .collect();
     nft.apply(&[Step::Replace(block(&many[..1000]))]).unwrap();
     let steps = planned(&mut nft, &block(&many[100..]));
-    assert!(
-        matches!(&steps[..], [Step::DelElements(_), Step::AddElements(_)]),
+    assert_matches!(
+        &steps[..],
+        [Step::DelElements(_), Step::AddElements(_)],
         "{steps:?}"
     );
     nft.apply(&steps).unwrap();

@@ -1,3 +1,5 @@
+use std::assert_matches;
+
 use hostnet::plan::{self, BridgeSpec, Plan, PlanError, Step, TapSpec};
 use hostnet::{BridgeOptions, Netlink, Offloads, Tap, TapOptions};
 use ipnet::IpNet;
@@ -225,10 +227,10 @@ fn other_interfaces_are_rejected_and_unchanged() {
     );
     netlink.rename(made.host, "weft-tap").unwrap();
     let error = planned(&mut netlink, &spec()).unwrap_err();
-    assert!(matches!(error, PlanError::NotATap { .. }), "{error}");
+    assert_matches!(error, PlanError::NotATap { .. }, "{error}");
     netlink.delete_link(made.host).unwrap();
     let error = planned(&mut netlink, &spec()).unwrap_err();
-    assert!(matches!(error, PlanError::NoTap { .. }), "{error}");
+    assert_matches!(error, PlanError::NoTap { .. }, "{error}");
 }
 
 /// plan(observe(apply(plan))) is empty, for any earlier state and any wanted state.

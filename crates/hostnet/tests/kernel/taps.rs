@@ -1,3 +1,4 @@
+use std::assert_matches;
 use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::os::fd::AsFd;
@@ -116,14 +117,14 @@ fn errors_have_a_remedy() {
         name: "weft",
         ..OPTIONS
     });
-    assert!(matches!(taken, TapError::NameTaken { .. }), "{taken:?}");
+    assert_matches!(taken, TapError::NameTaken { .. });
     let used = error(OPTIONS);
-    assert!(matches!(used, TapError::InUse { .. }), "{used:?}");
+    assert_matches!(used, TapError::InUse { .. });
     let bad = error(TapOptions {
         name: "much-too-long-name",
         ..OPTIONS
     });
-    assert!(matches!(bad, TapError::BadName { .. }), "{bad:?}");
+    assert_matches!(bad, TapError::BadName { .. });
     for error in [taken, used] {
         assert!(error.to_string().contains("--tap"), "{error}");
     }

@@ -1,3 +1,4 @@
+use std::assert_matches;
 use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::os::fd::AsFd;
@@ -323,7 +324,7 @@ fn a_port_in_use_is_reported_with_a_remedy() {
             .unwrap_err(),
     ];
     for error in errors {
-        assert!(matches!(error, BindError::InUse { .. }), "{error:?}");
+        assert_matches!(error, BindError::InUse { .. });
         let text = error.to_string();
         assert!(
             text.contains("UDP port 6784 is in use") && text.contains("--vxlan-port"),
@@ -342,13 +343,10 @@ fn a_port_in_use_is_reported_with_a_remedy() {
         ..UdpOptions::new(any(8472))
     })
     .unwrap_err();
-    assert!(matches!(error, BindError::InUse { .. }), "{error:?}");
+    assert_matches!(error, BindError::InUse { .. });
 
     let error = bind(UdpOptions::new("192.0.2.1:6784".parse().unwrap())).unwrap_err();
-    assert!(
-        matches!(error, BindError::NoSuchAddress { .. }),
-        "{error:?}"
-    );
+    assert_matches!(error, BindError::NoSuchAddress { .. });
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! Tests the probes between two namespaces connected by a veth.
 
+use std::assert_matches;
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
@@ -81,10 +82,7 @@ fn ping_detects_missing_answers() {
         "a packet of the full size"
     );
     // Either there is no answer in time, or the kernel already knows that the address is unused.
-    assert!(matches!(
-        pinger.ping(NOBODY, PAYLOAD, IMPATIENCE),
-        Ok(None) | Err(_)
-    ));
+    assert_matches!(pinger.ping(NOBODY, PAYLOAD, IMPATIENCE), Ok(None) | Err(_));
 
     // Two pingers in one namespace ignore each other's answers.
     let mut other = Pinger::open(&pair.left, 8).unwrap();

@@ -243,6 +243,8 @@ fn same(a: &[u8; MAC_LEN], b: &[u8]) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use crate::noise::datagram::{INITIATION, INITIATION_LEN};
 
@@ -285,13 +287,13 @@ mod tests {
                 0xdb, 0x49
             ]
         );
-        assert!(matches!(
+        assert_matches!(
             parse(&message),
             Some(Parsed::Response {
                 index: 0x0102_0304,
                 ..
             })
-        ));
+        );
         let nonce = std::array::from_fn(|i| 0x10 + u8::try_from(i).unwrap());
         let sealed = [
             0x59, 0x47, 0x2c, 0x72, 0x45, 0xca, 0x99, 0x1e, 0x2f, 0x18, 0x9f, 0x57, 0x48, 0x9c,
@@ -351,7 +353,7 @@ mod tests {
         let again = message(&to, Some(&cookie));
         // It is not valid for another address.
         let elsewhere = gate.admit(&macs(&again), FROM(2), &mut entropy, now);
-        assert!(matches!(elsewhere, Admission::AskCookie(_)));
+        assert_matches!(elsewhere, Admission::AskCookie(_));
         for _ in 0..5 {
             assert_eq!(
                 gate.admit(&macs(&again), FROM(1), &mut entropy, now),

@@ -1,5 +1,7 @@
 //! The pool with a disk that is slow, full, or loses the confirmation of a write.
 
+use std::assert_matches;
+
 use super::*;
 
 const S: fn(u64) -> Duration = Duration::from_secs;
@@ -289,7 +291,7 @@ fn node_with_another_range_is_idle() {
     assert_eq!(machine.addresses.poll_timeout(), None);
     machine.allocate(2);
     let refused = machine.answers[&Ticket(2)].as_ref().unwrap_err();
-    assert!(matches!(refused, RequestError::OtherRange { used: 1, .. }));
+    assert_matches!(refused, RequestError::OtherRange { used: 1, .. });
 }
 
 /// A machine got another name or range, and its containers end one after the other, in any order,

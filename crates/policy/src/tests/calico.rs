@@ -3,6 +3,8 @@
 mod model;
 mod schema;
 
+use std::assert_matches;
+
 use serde_json::{Value, json};
 
 use super::*;
@@ -544,10 +546,7 @@ fn too_many_rules_or_exceptions_are_refused() {
         policy[0]["spec"]["egress"] = rules.into();
         let translation = translate(policy);
         assert!(!translation.manifests.contains("to:"));
-        assert!(
-            matches!(&translation.notes[..], [note] if note.remedy.contains(limit)),
-            "{:?}",
-            translation.notes
-        );
+        assert_matches!(&translation.notes[..], [note] if note.remedy.contains(limit), "{:?}",
+            translation.notes);
     }
 }

@@ -1,5 +1,6 @@
 //! Special cases of the API.
 
+use std::assert_matches;
 use std::sync::Arc;
 
 use super::*;
@@ -437,11 +438,11 @@ spec:
     };
     let judgement = cluster.judge(&connection);
     let reason = judgement.ingress.unwrap().reason;
-    assert!(matches!(reason, Reason::NetworkPolicy { policy, rule: 0 } if policy.name == "api"));
-    assert!(matches!(judgement.egress.unwrap().reason, Reason::NoPolicy));
+    assert_matches!(reason, Reason::NetworkPolicy { policy, rule: 0 } if policy.name == "api");
+    assert_matches!(judgement.egress.unwrap().reason, Reason::NoPolicy);
     connection.port = 81;
     let reason = cluster.judge(&connection).ingress.unwrap().reason;
-    assert!(matches!(reason, Reason::Isolated(policies) if policies[0].name == "api"));
+    assert_matches!(reason, Reason::Isolated(policies) if policies[0].name == "api");
 }
 
 #[test]

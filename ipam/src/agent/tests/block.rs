@@ -1,5 +1,6 @@
 //! Node blocks: a node can use them without asking others.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use super::Without;
@@ -93,7 +94,7 @@ fn i1_a_removed_node_returns_to_its_block() {
         }
     }
     let error = world.allocate("a", "one-more").unwrap_err();
-    assert!(matches!(error, AllocateError::BlockFull { .. }), "{error}");
+    assert_matches!(error, AllocateError::BlockFull { .. }, "{error}");
     let text = format!("{error}; {}", error.remedy());
     assert_eq!(
         text,
@@ -424,10 +425,7 @@ fn a_full_range_error_names_nodes_with_free_addresses() {
     world.crash("c");
     world.pass(Duration::from_secs(2 * 3600));
     let error = fill(&mut world);
-    assert!(
-        matches!(error, AllocateError::HeldByAbsent { .. }),
-        "{error}"
-    );
+    assert_matches!(error, AllocateError::HeldByAbsent { .. }, "{error}");
     let text = error.to_string();
     assert!(
         text.starts_with(
@@ -444,10 +442,7 @@ fn a_full_range_error_names_nodes_with_free_addresses() {
     world.remove("b", "a");
     world.pass(SOON);
     let error = fill(&mut world);
-    assert!(
-        matches!(error, AllocateError::HeldByRemoved { .. }),
-        "{error}"
-    );
+    assert_matches!(error, AllocateError::HeldByRemoved { .. }, "{error}");
     assert_eq!(
         format!("{error}; {}", error.remedy()),
         "10.0.0.0/26 is full. 2 removed nodes keep 16 addresses; \

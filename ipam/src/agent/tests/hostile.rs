@@ -2,6 +2,7 @@
 //! ranges. The nodes keep using their blocks. After the member is removed, one command restores the
 //! pool.
 
+use std::assert_matches;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -340,9 +341,9 @@ fn the_pool_is_not_reset_while_an_earlier_release_runs() {
         let earlier = reset(agent, "evil").unwrap_err();
         assert_eq!(earlier, RemoveError::EarlierRelease { name: name("b") });
         let connected = reset(agent, "b").unwrap_err();
-        assert!(matches!(connected, RemoveError::Connected { .. }));
+        assert_matches!(connected, RemoveError::Connected { .. });
         let myself = reset(agent, "a").unwrap_err();
-        assert!(matches!(myself, RemoveError::Myself { .. }));
+        assert_matches!(myself, RemoveError::Myself { .. });
     });
     // If it was down during the reset, its old ring has no effect.
     world.crash("b");

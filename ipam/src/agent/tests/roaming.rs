@@ -1,5 +1,6 @@
 //! Nodes that are often off, and fixed addresses after a power cut.
 
+use std::assert_matches;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
@@ -98,7 +99,7 @@ fn i1_a_removed_node_yields_its_former_address_to_the_first_peer() {
         world.heal("a", "b");
         world.settle();
         let refusal = claim(&mut world, "b", 5);
-        assert!(matches!(refusal, Err(AllocateError::AddressOfPeer { .. })));
+        assert_matches!(refusal, Err(AllocateError::AddressOfPeer { .. }));
         claim(&mut world, "a", 5).unwrap();
     }
 }

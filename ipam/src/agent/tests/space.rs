@@ -1,5 +1,6 @@
 //! Free space moves to the nodes that need it.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use super::world::{World, key};
@@ -62,7 +63,7 @@ fn a_full_range_is_reported() {
     }
     for node in ["a", "b"] {
         let error = world.allocate_within(node, "late", SOON).unwrap_err();
-        assert!(matches!(error, AllocateError::Full { .. }), "{error}");
+        assert_matches!(error, AllocateError::Full { .. }, "{error}");
     }
     // A released address can be used on any node.
     world.ask("a", |agent, now| {
@@ -133,10 +134,7 @@ fn an_address_of_another_node_can_be_claimed() {
     // An address in hold-down can be claimed, one in use cannot.
     claim(&mut world, "a", "old", "10.0.0.1").unwrap();
     let error = claim(&mut world, "b", "other", "10.0.0.1").unwrap_err();
-    assert!(
-        matches!(error, AllocateError::AddressOfPeer { .. }),
-        "{error}"
-    );
+    assert_matches!(error, AllocateError::AddressOfPeer { .. }, "{error}");
     world.ask("a", |agent, now| {
         agent.release(&key("old"), now);
     });

@@ -1,5 +1,6 @@
 //! Nodes that crash, are removed, and return.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use super::world::{World, key};
@@ -57,9 +58,9 @@ fn invalid_removals_are_rejected() {
     world.ask("a", |agent, now| {
         let remove =
             |agent: &mut crate::Agent, who: &str| agent.remove(&name(who), now).unwrap_err();
-        assert!(matches!(remove(agent, "a"), RemoveError::Myself { .. }));
-        assert!(matches!(remove(agent, "b"), RemoveError::Connected { .. }));
-        assert!(matches!(remove(agent, "x"), RemoveError::Unknown { .. }));
+        assert_matches!(remove(agent, "a"), RemoveError::Myself { .. });
+        assert_matches!(remove(agent, "b"), RemoveError::Connected { .. });
+        assert_matches!(remove(agent, "x"), RemoveError::Unknown { .. });
     });
 }
 
@@ -171,10 +172,7 @@ fn a_returning_node_is_admitted_before_it_allocates() {
     let block = world.agent("a").block().unwrap().range;
     assert!(block.covers(&world.agent("a").usable().iter().next().unwrap()));
     let error = world.agent("a").admitted().unwrap_err();
-    assert!(
-        matches!(error, AllocateError::NotAdmitted { .. }),
-        "{error}"
-    );
+    assert_matches!(error, AllocateError::NotAdmitted { .. }, "{error}");
     assert_eq!(
         world.allocate("a", "old").unwrap(),
         kept,

@@ -1,3 +1,4 @@
+use std::assert_matches;
 use std::net::IpAddr;
 
 use control::{ErrorCode, TestCheck};
@@ -240,9 +241,9 @@ fn running_test_is_not_interrupted() {
     cluster.begin(1, 8, &[1, 2, 3]).unwrap();
     cluster.settle();
     let refused = cluster.answers.iter().find(|(at, _)| *at == id(1));
-    assert!(matches!(refused, Some((_, Err(error))) if error.code == ErrorCode::Conflict));
+    assert_matches!(refused, Some((_, Err(error))) if error.code == ErrorCode::Conflict);
     let whole = cluster.answers.iter().find(|(at, _)| *at == id(3));
-    assert!(matches!(whole, Some((_, Ok(_)))));
+    assert_matches!(whole, Some((_, Ok(_))));
 }
 
 #[test]
@@ -295,5 +296,5 @@ fn a_test_waits_for_a_slow_node() {
         while cluster.step(id(2)) {}
     }
     cluster.settle();
-    assert!(matches!(&cluster.answers[..], [(_, Ok(report))] if report.passed));
+    assert_matches!(&cluster.answers[..], [(_, Ok(report))] if report.passed);
 }

@@ -1,5 +1,6 @@
 //! Committed changes survive any crash, and damaged files are refused.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Arc, Mutex};
@@ -161,7 +162,7 @@ fn second_process_is_refused() {
     let (store, _) = open(dir.path()).unwrap();
     let error = open(dir.path()).unwrap_err();
     let text = error.to_string();
-    assert!(matches!(error, StoreError::InUse { .. }), "{text}");
+    assert_matches!(error, StoreError::InUse { .. }, "{text}");
     assert!(
         text.contains("ipam.redb") && text.contains("--state-dir"),
         "{text}"
@@ -174,7 +175,7 @@ fn second_process_is_refused() {
 fn missing_directory_is_named() {
     let dir = tempfile::tempdir().unwrap();
     let error = open(&dir.path().join("nowhere")).unwrap_err();
-    assert!(matches!(error, StoreError::Io { .. }), "{error}");
+    assert_matches!(error, StoreError::Io { .. }, "{error}");
     assert!(error.to_string().contains("nowhere/ipam.redb"), "{error}");
 }
 
@@ -200,7 +201,7 @@ fn newer_format_is_refused() {
     transaction.commit().unwrap();
     drop(store);
     let error = open(dir.path()).unwrap_err();
-    assert!(matches!(error, StoreError::Format { .. }), "{error}");
+    assert_matches!(error, StoreError::Format { .. }, "{error}");
     assert!(
         error
             .to_string()
@@ -223,7 +224,7 @@ fn invalid_file_is_refused_and_kept() {
         fs::write(&path, content).unwrap();
         let error = open(dir.path()).unwrap_err();
         let text = error.to_string();
-        assert!(matches!(error, StoreError::Damaged { .. }), "{text}");
+        assert_matches!(error, StoreError::Damaged { .. }, "{text}");
         assert!(
             text.contains("ipam.redb") && text.contains("restart the router"),
             "{text}"
@@ -277,10 +278,7 @@ fn damaged_file_is_refused_or_harmless() {
         fs::write(&path, &good[..length]).unwrap();
         match open(dir.path()) {
             Ok((_, read)) => assert_eq!(read, stored, "cut at {length}"),
-            Err(error) => assert!(
-                matches!(error, StoreError::Damaged { .. }),
-                "{length}: {error}"
-            ),
+            Err(error) => assert_matches!(error, StoreError::Damaged { .. }, "{length}: {error}"),
         }
     }
 }
@@ -493,7 +491,7 @@ fn full_disk_loses_nothing() {
                 Ok(()) => acknowledged.push(batch(i)),
                 Err(error) => {
                     failures += 1;
-                    assert!(matches!(error, StoreError::Full { .. }), "{error}");
+                    assert_matches!(error, StoreError::Full { .. }, "{error}");
                     assert!(error.to_string().contains("free some"), "{error}");
                     drop(store);
                     let stored;

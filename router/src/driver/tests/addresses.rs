@@ -1,5 +1,6 @@
 //! The address pool with its thread and its file: restarts, crashes, full disks, changed settings.
 
+use std::assert_matches;
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
@@ -544,20 +545,20 @@ fn job_that_hangs_fails_and_its_result_answers_no_other() {
 
     let began = std::time::Instant::now();
     assert!(disk.ask(Job::Load).is_none() && disk.overdue(began).is_none());
-    assert!(matches!(disk.overdue(late()), Some(Loaded(Err(_)))));
+    assert_matches!(disk.overdue(late()), Some(Loaded(Err(_))));
     let Some(Loaded(Err(error))) = disk.ask(Job::Load) else {
         panic!("the node waits for the disk");
     };
     let error = error.to_string();
     assert!(error.ends_with("ipam.redb: the disk does not answer"));
     assert!(end(&mut disk).is_none());
-    assert!(matches!(disk.ask(Job::Load), Some(Loaded(Ok(_)))));
+    assert_matches!(disk.ask(Job::Load), Some(Loaded(Ok(_))));
 
     let (reset, writes) = (false, Vec::new());
     let batch = node::addresses::Batch { reset, writes };
     assert!(disk.ask(Job::Store(batch)).is_none());
-    assert!(matches!(disk.overdue(late()), Some(Stored(Err(_)))));
+    assert_matches!(disk.overdue(late()), Some(Stored(Err(_))));
     assert!(end(&mut disk).is_none() && disk.overdue(late()).is_none());
     assert!(disk.ask(Job::Load).is_none());
-    assert!(matches!(end(&mut disk), Some(Loaded(Ok(_)))));
+    assert_matches!(end(&mut disk), Some(Loaded(Ok(_))));
 }

@@ -4,6 +4,7 @@ mod alarms;
 mod ended;
 mod lab;
 
+use std::assert_matches;
 use std::net::SocketAddr;
 
 use control::{Failure, NodeReport, Problem, Survey, past_problems, problems};
@@ -147,10 +148,7 @@ fn share_is_right_with_sampled_refusals_and_reused_ports() {
         });
         let found = problems(&lab.survey());
         let shares = Vec::from_iter(found.iter().filter_map(|one| one.failed_percent));
-        assert!(
-            matches!(shares[..], [percent] if share.abs_diff(percent.into()) <= 5),
-            "seed {seed}, {share} %: {found:#?}"
-        );
+        assert_matches!(shares[..], [percent] if share.abs_diff(percent.into()) <= 5, "seed {seed}, {share} %: {found:#?}");
     }
 }
 
@@ -236,7 +234,7 @@ fn one_broken_pod_of_many_is_named_with_what_its_clients_share() {
     let expected = "shop/api:80: 2 % of connections get no answer \
         (2 pods of shop/web, both on node-3): they go through 10.96.0.20; \
         each failure is at shop/api-5d9-p3 on node-2; ";
-    assert!(matches!(&lab.texts()[..], [one] if one.starts_with(expected)));
+    assert_matches!(&lab.texts()[..], [one] if one.starts_with(expected));
     let client = problems(&lab.survey()).remove(0).pod;
     assert_eq!(client.as_deref(), Some("shop/web-5d9-p1"));
 }
@@ -453,10 +451,7 @@ fn evidence_is_shown() {
         let web = lab.start("web", 1);
         lab.run(20, |lab| lab.connect([web, ip(asked), ip(server)], fate));
         let found = lab.texts();
-        assert!(
-            matches!(&found[..], [one] if one.contains(words) && one.contains("100 %")),
-            "{found:?}"
-        );
+        assert_matches!(&found[..], [one] if one.contains(words) && one.contains("100 %"), "{found:?}");
     }
 }
 
@@ -496,11 +491,8 @@ fn stalled_connections_are_a_share_of_the_open_ones() {
         });
         lab.run(40, |lab| lab.connect(ends, Fate::Works));
         let expected = format!("shop/db:80: {stalled}0 % of open connections stall");
-        assert!(
-            matches!(&lab.texts()[..], [one] if one.starts_with(&expected)),
-            "{:?}",
-            lab.texts()
-        );
+        assert_matches!(&lab.texts()[..], [one] if one.starts_with(&expected), "{:?}",
+            lab.texts());
         lab.connections.clear();
         lab.run(10, |_| ());
         assert_eq!(lab.texts(), [""; 0]);
@@ -624,7 +616,7 @@ fn i6_scan_is_bounded_and_hides_no_other_client() {
         (0..20).for_each(|_| lab.send([scanner, db, db], (TCP, lab.opened), Fate::Refused));
         (0..u8::from(lab.now < 30)).for_each(|_| lab.connect([web, db, db], Fate::Refused));
     });
-    assert!(matches!(&lab.texts()[..], [one] if one.contains("port scan")));
+    assert_matches!(&lab.texts()[..], [one] if one.contains("port scan"));
     let all = lab.tables[0].sums().failures(Some(3600), lab.now * SECOND);
     assert!(all.len() <= 1024 + 64 && all.iter().any(|one| one.from.address == web));
     assert!(all.iter().all(|one| one.failure == Failure::Refused));

@@ -72,6 +72,8 @@ impl Reach {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     fn peers(numbers: std::ops::Range<u64>) -> BTreeSet<PeerId> {
@@ -83,9 +85,9 @@ mod tests {
         let healthy = Reach::new(&peers(0..1000), &peers(0..0));
         assert_eq!(healthy, Reach::default());
         let some = Reach::new(&peers(0..10), &peers(10..12));
-        assert!(matches!(&some, Reach::AllExcept(list) if list.len() == 2));
+        assert_matches!(&some, Reach::AllExcept(list) if list.len() == 2);
         let few = Reach::new(&peers(0..2), &peers(2..12));
-        assert!(matches!(&few, Reach::Only(list) if list.len() == 2));
+        assert_matches!(&few, Reach::Only(list) if list.len() == 2);
         for peer in peers(0..12) {
             assert_eq!(some.contains(peer), peers(0..10).contains(&peer));
             assert_eq!(few.contains(peer), peers(0..2).contains(&peer));

@@ -1,3 +1,4 @@
+use std::assert_matches;
 use std::net::SocketAddr;
 
 use proptest::prelude::*;
@@ -284,13 +285,13 @@ fn i5_messages_after_an_invalid_one_are_read() {
     emit(&Message::Pong(7), &mut next);
     deframer.push(&next);
     let error = deframer.next_message(Stage::Established).unwrap_err();
-    assert!(matches!(
+    assert_matches!(
         error,
         FrameError::Message {
             kind: kind::PING,
             ..
         }
-    ));
+    );
     let next = deframer.next_message(Stage::Established);
     assert_eq!(next, Ok(Some(Message::Pong(7))));
 }

@@ -1,3 +1,4 @@
+use std::assert_matches;
 use std::collections::BTreeSet;
 
 use proptest::prelude::*;
@@ -149,10 +150,8 @@ fn a_password_is_not_enough_with_an_allow_list() {
         let ((a, d), ..) = connect(accepted, channel(Side::Dialled, n, &[1]), 4096);
         assert_eq!(a.is_ok(), n == 3);
         if n == 2 {
-            assert!(matches!(a, Err(ChannelError::NotAllowed(_))));
-            assert!(
-                matches!(d, Err(ChannelError::Refused(r)) if r.code == RefusalCode::NotAllowed)
-            );
+            assert_matches!(a, Err(ChannelError::NotAllowed(_)));
+            assert_matches!(d, Err(ChannelError::Refused(r)) if r.code == RefusalCode::NotAllowed);
         }
         // The same for the dialling side, which sends the last message.
         let dialled = Channel::new(Side::Dialled, &own, Some(allowed.clone()), [9; 32]);

@@ -1,5 +1,7 @@
 //! Which failures need attention, in which words, and for how long.
 
+use std::assert_matches;
+
 use control::{Health, connection_problems};
 
 use super::*;
@@ -162,10 +164,7 @@ fn share_covers_all_nodes_and_the_clients_that_work_are_named() {
             let share = one.failed_percent.unwrap();
             share.abs_diff(100 / (1 + rate)) <= 2 && one.detail.starts_with(&works)
         };
-        assert!(
-            matches!(&found[..], [one] if is_right(one)),
-            "seed {seed}: {found:#?}"
-        );
+        assert_matches!(&found[..], [one] if is_right(one), "seed {seed}: {found:#?}");
     }
 }
 

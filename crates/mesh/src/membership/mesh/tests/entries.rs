@@ -1,3 +1,5 @@
+use std::assert_matches;
+
 use super::*;
 
 #[test]
@@ -502,7 +504,7 @@ fn a_node_is_muted_while_another_one_takes_precedence_for_its_name() {
     bench.tell(conn, [twin]);
     bench.messages(conn);
     bench.input(gossip());
-    assert!(matches!(bench.messages(conn)[..], [Message::Parcel(_)]));
+    assert_matches!(bench.messages(conn)[..], [Message::Parcel(_)]);
 }
 
 /// Those of all nodes with one name, but of none that does not run.

@@ -1,3 +1,5 @@
+use std::assert_matches;
+
 use super::*;
 
 #[test]
@@ -5,20 +7,18 @@ fn the_smaller_identity_waits_for_ready_and_sends_welcome() {
     let mut bench = Bench::new(&[]);
     let conn = bench.accept(9);
     bench.greet(conn, &node(9, 1));
-    assert!(matches!(bench.messages(conn)[..], [Message::Hello(_)]));
+    assert_matches!(bench.messages(conn)[..], [Message::Hello(_)]);
     assert_eq!(bench.reachability(), [""; 0]);
     bench.say(conn, &Message::Ready);
     let messages = bench.messages(conn);
-    assert!(
-        matches!(
-            messages[..],
-            [
-                Message::Welcome,
-                Message::Offer(_),
-                Message::Entries(_),
-                Message::Digest(_)
-            ]
-        ),
+    assert_matches!(
+        messages[..],
+        [
+            Message::Welcome,
+            Message::Offer(_),
+            Message::Entries(_),
+            Message::Digest(_)
+        ],
         "{messages:?}"
     );
     bench.tell(conn, [entry(9, 1, &[])]);
@@ -30,16 +30,16 @@ fn the_larger_identity_sends_ready_and_waits_for_welcome() {
     let mut bench = Bench::new(&[]);
     let conn = bench.accept(1);
     bench.greet(conn, &node(1, 1));
-    assert!(matches!(
+    assert_matches!(
         bench.messages(conn)[..],
         [Message::Hello(_), Message::Ready]
-    ));
+    );
     assert_eq!(bench.reachability(), [""; 0]);
     bench.say(conn, &Message::Welcome);
-    assert!(matches!(
+    assert_matches!(
         bench.messages(conn)[..],
         [Message::Offer(_), Message::Entries(_)]
-    ));
+    );
     bench.tell(conn, [entry(1, 1, &[])]);
     assert_eq!(bench.reachability(), ["n1 reachable"]);
     let view = bench.view(1).unwrap();

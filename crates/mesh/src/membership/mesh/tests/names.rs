@@ -1,5 +1,7 @@
 //! Nodes with duplicate names.
 
+use std::assert_matches;
+
 use super::*;
 
 /// Node `number` with the name of node `of`.
@@ -75,7 +77,7 @@ fn a_second_node_with_the_same_name_connects_and_the_first_keeps_the_name() {
         assert!(condition.message.contains(part), "{}", condition.message);
     }
     // The second node may be the same machine, so the first is pinged. It does not answer.
-    assert!(matches!(bench.messages(first)[..], [Message::Ping(_)]));
+    assert_matches!(bench.messages(first)[..], [Message::Ping(_)]);
     for _ in 0..3 {
         bench.wait(S(4));
         bench.say(second, &Message::Pong(0));

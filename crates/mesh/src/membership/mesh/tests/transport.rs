@@ -1,3 +1,5 @@
+use std::assert_matches;
+
 use super::*;
 use crate::membership::message::{Broadcast, Doubt, Parcel};
 use crate::membership::signature;
@@ -234,7 +236,7 @@ fn a_doubt_makes_a_neighbour_ping() {
         })
     };
     bench.say(a, &doubt(5, 9));
-    assert!(matches!(bench.messages(b)[..], [Message::Ping(_)]));
+    assert_matches!(bench.messages(b)[..], [Message::Ping(_)]);
     bench.wait(S(5));
     assert!(!bench.view(9).unwrap().connected && bench.view(7).unwrap().connected);
     // Forwarded to the neighbour of another node.

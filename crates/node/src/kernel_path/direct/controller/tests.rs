@@ -1,5 +1,7 @@
 //! The events that the simulator does not produce.
 
+use std::assert_matches;
+
 use wire::Link;
 
 use super::*;
@@ -105,10 +107,7 @@ fn unwanted_routes_drain_before_the_task_is_done() {
 #[test]
 fn a_tick_without_an_answer_of_the_node_changes_nothing() {
     let mut controller = start(&[]);
-    assert!(matches!(
-        controller.poll_action(S(0)),
-        Some(Action::ReadPeers)
-    ));
+    assert_matches!(controller.poll_action(S(0)), Some(Action::ReadPeers));
     assert!(controller.poll_action(S(0)).is_none());
     assert!(!controller.is_done());
 }
@@ -120,10 +119,7 @@ fn routes_without_an_endpoint_are_deselected_once() {
     let due = S(1) + NO_ENDPOINT_TIMEOUT;
     assert_eq!(controller.poll_timeout(), Some(due));
     assert!(controller.poll_action(due - S(1)).is_none());
-    assert!(matches!(
-        controller.poll_action(due),
-        Some(Action::Deselect)
-    ));
+    assert_matches!(controller.poll_action(due), Some(Action::Deselect));
     assert_eq!(controller.poll_timeout(), None);
 }
 
