@@ -164,7 +164,7 @@ fn network(keys: &Map<String, Value>) -> Result<Option<Network>, CniError> {
 }
 
 fn socket(keys: &Map<String, Value>) -> Result<Option<PathBuf>, CniError> {
-    let path = field::<PathBuf>(keys, "socket")?.filter(|path| !path.as_os_str().is_empty());
+    let path = field::<PathBuf>(keys, "socket")?.filter(|path| !path.is_empty());
     match path {
         Some(path) if !path.is_absolute() => Err(invalid(
             "socket",

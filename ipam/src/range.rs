@@ -136,7 +136,7 @@ impl Range {
 
     /// The smallest network that contains the range.
     pub fn net(&self, family: Family) -> IpNet {
-        let host_bits = 128 - (self.first ^ self.last).leading_zeros();
+        let host_bits = (self.first ^ self.last).bit_width();
         let prefix = family.bits() - u8::try_from(host_bits).unwrap_or(0).min(family.bits());
         let net = IpNet::new(family.address(self.first), prefix);
         net.expect("no longer than the family's addresses").trunc()

@@ -72,7 +72,7 @@ pub(super) fn run(args: Args) -> ExitCode {
     let host_name = host_name.to_string_lossy();
     let (before, failure) = origin.failed_reload().unzip();
     let config = before.or(args.config);
-    let config = config.filter(|path| !path.as_os_str().is_empty());
+    let config = config.filter(|path| !path.is_empty());
     let load = match args.check {
         true => settings::load,
         false => settings::load_or_last,

@@ -192,10 +192,7 @@ async fn run(mut follower: Follower, changes: Changes, files: FileWatch) -> &'st
 
 impl Follower {
     /// Follows one run of Docker. The error comes with whether Docker has answered at all.
-    async fn session(
-        &mut self,
-        socket: &Path,
-    ) -> Result<std::convert::Infallible, (DockerError, bool)> {
+    async fn session(&mut self, socket: &Path) -> Result<!, (DockerError, bool)> {
         // Events first, so that none is missed between them and the first reading.
         let opened = async {
             Ok((

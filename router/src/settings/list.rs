@@ -27,7 +27,7 @@ pub(super) fn items(text: &str) -> Vec<&str> {
 
 /// The text inside the brackets of a list. Those of IPv6 addresses do not count.
 fn in_brackets(text: &str) -> Option<&str> {
-    let inner = text.strip_prefix('[')?.strip_suffix(']')?;
+    let inner = text.strip_circumfix('[', ']')?;
     let first = inner.split(']').next()?;
     first.parse::<Ipv6Addr>().is_err().then_some(inner)
 }

@@ -143,7 +143,7 @@ pub(super) fn validate(
 /// `docker --env-file`, keep the quotes.
 pub(super) fn plain(text: &str) -> &str {
     let text = text.trim();
-    let quoted = |quote: char| text.strip_prefix(quote)?.strip_suffix(quote);
+    let quoted = |quote: char| text.strip_circumfix(quote, quote);
     quoted('"').or_else(|| quoted('\'')).map_or(text, str::trim)
 }
 

@@ -20,7 +20,7 @@ pub fn environment_file(network: &Network) -> PathBuf {
 fn read(network: &Network) -> io::Result<String> {
     match fs::read(environment_file(network)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(String::new()),
-        read => Ok(String::from_utf8_lossy(&read?).into_owned()),
+        read => Ok(String::from_utf8_lossy_owned(read?)),
     }
 }
 

@@ -1,6 +1,5 @@
 //! Get, list, watch, create, patch and delete, for whole objects or their metadata.
 
-use std::convert::Infallible;
 use std::ops::Bound::{Excluded, Unbounded};
 use std::time::Duration;
 
@@ -118,7 +117,7 @@ impl Request {
             let lines = self.events(&store, seen);
             seen = store.events.len();
             store.count(kind.clone(), 0, lines.len());
-            Ok::<_, Infallible>(lines)
+            Ok::<_, !>(lines)
         }))
     }
 

@@ -104,7 +104,7 @@ impl Nearest {
 /// Number of random peers that a node chooses. Half the logarithm of the network's size, because as
 /// many others choose this node, and one less for the ring.
 fn random(size: usize) -> usize {
-    let log2 = usize::BITS - size.saturating_sub(1).leading_zeros();
+    let log2 = size.saturating_sub(1).bit_width();
     (log2.div_ceil(2) as usize).saturating_sub(1).max(1)
 }
 

@@ -198,7 +198,7 @@ impl<'a> Parser<'a> {
     }
 
     fn expect(&mut self, token: &str, remedy: Remedy) -> Result<(), Remedy> {
-        self.eat(token).then_some(()).ok_or(remedy)
+        self.eat(token).ok_or(remedy)
     }
 
     fn is_at_end(&self) -> bool {

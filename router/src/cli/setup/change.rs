@@ -138,7 +138,7 @@ impl Change<'_> {
             let stale =
                 || "the router has not read the setting roaming: see weft status".to_owned();
             self.wait(RELOAD_TIMEOUT, |status| {
-                Ok(is_current(status).then_some(()).ok_or_else(stale))
+                Ok(is_current(status).ok_or_else(stale))
             })?;
         }
         Ok(())

@@ -158,5 +158,5 @@ fn output(program: &str, args: &[&str]) -> anyhow::Result<String> {
         args.join(" "),
         error.trim()
     );
-    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+    Ok(String::from_utf8_lossy_owned(output.stdout))
 }

@@ -5,7 +5,6 @@
 #![allow(clippy::unwrap_used, reason = "a failed setup fails the test")]
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -496,7 +495,7 @@ async fn objects(
             format!("{gone}\n").into_response()
         }
         Some(Fault::Hang) => {
-            let silence = futures::stream::pending::<Result<Bytes, Infallible>>();
+            let silence = futures::stream::pending::<Result<Bytes, !>>();
             Body::from_stream(silence).into_response()
         }
         _ => {
@@ -514,7 +513,7 @@ fn events(
     from: u64,
     collection: &'static str,
     is_wanted: impl Fn(&Value) -> bool + Send,
-) -> impl futures::Stream<Item = Result<Bytes, Infallible>> + Send {
+) -> impl futures::Stream<Item = Result<Bytes, !>> + Send {
     let state = (shared, from, is_wanted);
     futures::stream::unfold(state, move |(mut shared, from, is_wanted)| async move {
         loop {
