@@ -30,6 +30,9 @@ use crate::env::is_plain_name;
 use crate::error::{CniError, Code};
 use crate::version::SpecVersion;
 
+#[derive(Deserialize)]
+struct Subnet(#[serde(deserialize_with = "control::padded_networks")] IpNet);
+
 /// A validated configuration.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Config {
@@ -117,7 +120,7 @@ impl Config {
             bridge: field::<String>(&keys, "bridge")?.filter(|name| !name.is_empty()),
             mtu: mtu(&keys)?,
             hairpin: field(&keys, "hairpinMode")?.unwrap_or(!is_secondary),
-            subnet: field(&keys, "subnet")?,
+            subnet: field(&keys, "subnet")?.map(|Subnet(subnet)| subnet),
             gateway: field(&keys, "gateway")?,
             routes: routes(&keys)?,
             dns: field(&keys, "dns")?.unwrap_or_default(),

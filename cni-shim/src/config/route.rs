@@ -12,6 +12,7 @@ use crate::error::CniError;
 /// A route in the pod.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Route {
+    #[serde(deserialize_with = "control::padded_networks")]
     pub(crate) dst: IpNet,
     /// The next hop. The default is the node's address on the bridge.
     #[serde(default, skip_serializing_if = "Option::is_none")]

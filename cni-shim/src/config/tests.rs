@@ -163,6 +163,12 @@ fn ipam_keys_work_like_top_level_keys() {
 }
 
 #[test]
+fn networks_may_have_leading_zeros() {
+    let read = |net| with("ipam", json!({"subnet": net, "routes": [{"dst": net}]})).unwrap();
+    assert_eq!(read("010.033.000.000/16"), read("10.33.0.0/16"));
+}
+
+#[test]
 fn ipam_plugin_ignores_the_top_level() {
     let config = read(&json!({
         "cniVersion": "1.0.0", "name": "pods", "type": "bridge", "bridge": "cni0",

@@ -8,6 +8,8 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use wire::Mac;
 
+use crate::padded_networks;
+
 /// The beginning of weft's annotations.
 pub const ANNOTATIONS: &str = "weft/";
 
@@ -39,7 +41,11 @@ pub struct AttachRequest {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub no_address: bool,
     /// Subnet to take the address from, of either family.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(
+        default,
+        deserialize_with = "padded_networks",
+        skip_serializing_if = "Option::is_none"
+    )]
     pub subnet: Option<IpNet>,
     /// The exact address to use. Fails with `conflict` if it is not available.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -54,7 +60,11 @@ pub struct AttachRequest {
     /// Addresses from another IPAM plugin, at most
     /// [`MAX_FOREIGN_ADDRESSES`](Self::MAX_FOREIGN_ADDRESSES). The router records them and
     /// allocates none of its own.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[serde(
+        default,
+        deserialize_with = "padded_networks",
+        skip_serializing_if = "Vec::is_empty"
+    )]
     pub addresses: Vec<IpNet>,
     /// The names by which other containers find this one. Those that DNS cannot have are left out.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -304,6 +314,17 @@ mod tests {
             ["10.32.0.7/12".parse::<IpNet>().unwrap()]
         );
         assert_eq!((attachment.mtu, attachment.bridge.as_str()), (1450, "weft"));
+    }
+
+    #[test]
+    fn networks_may_have_leading_zeros() {
+        let read = |net: &str| -> AttachRequest {
+            let request = serde_json::json!({"container_id": "c", "ifname": "eth0", "subnet": net, "addresses": [net]});
+            serde_json::from_value(request).unwrap()
+        };
+        assert_eq!(read("010.033.00.0/16"), read("10.33.0.0/16"));
+        let range = "010.032.000.000/12".parse::<crate::Ranges>().unwrap();
+        assert_eq!(range.to_string(), "10.32.0.0/12");
     }
 
     #[test]

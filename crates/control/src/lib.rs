@@ -52,6 +52,7 @@ mod members;
 mod migration;
 mod mute;
 mod network;
+mod padded;
 pub mod pending;
 mod policy;
 mod problems;
@@ -84,6 +85,7 @@ pub use members::{Member, Members, MembersRequest};
 pub use migration::{MigrationStage, MigrationStatus};
 pub use mute::Mute;
 pub use network::{Network, ParseNetworkError};
+pub use padded::padded_networks;
 pub use policy::{
     AllowingRule, DenialCount, DeniedConnection, DeniedConnections, JudgedConnection, PORT_LABEL,
     PolicyAnswer, PolicyChange, PolicyDecision, PolicyEnd, PolicyQuestion, PolicyTrial,

@@ -145,6 +145,21 @@ fn replaced(text: &str, is_wanted: fn(&str) -> bool) -> String {
     out + &text[copied..]
 }
 
+/// A network without leading zeros in its IPv4 octets. They are decimal, as for Kubernetes' API server.
+pub fn unpadded(network: &str) -> String {
+    let (ipv6, ipv4) = network.split_at(network.rfind(':').map_or(0, |colon| colon + 1));
+    let octets: Vec<_> = ipv4
+        .split('.')
+        .map(|mut octet| {
+            while let [b'0', b'0'..=b'9', ..] = octet.as_bytes() {
+                octet = &octet[1..];
+            }
+            octet
+        })
+        .collect();
+    ipv6.to_owned() + &octets.join(".")
+}
+
 /// Whether a template or a shell should have replaced a part of this value.
 pub fn has_placeholder(text: &str) -> bool {
     let is_name = |letter: char| letter.is_ascii_alphanumeric() || " _.-|:".contains(letter);
@@ -159,6 +174,19 @@ pub fn has_placeholder(text: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn octets_lose_only_their_padding() {
+        for octet in 0..=255 {
+            for (ipv6, width) in [("", 1), ("", 2), ("", 3), ("0064:ff9b::", 3)] {
+                let padded = format!("{ipv6}{}/32", vec![format!("{octet:0width$}"); 4].join("."));
+                assert_eq!(
+                    unpadded(&padded),
+                    format!("{ipv6}{octet}.{octet}.{octet}.{octet}/32")
+                );
+            }
+        }
+    }
 
     #[test]
     fn every_character_is_plain_or_found() {

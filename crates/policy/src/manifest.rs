@@ -289,7 +289,7 @@ fn port_number(field: &Field<'_>) -> Option<u16> {
 
 fn network(field: &Field<'_>) -> Option<IpNet> {
     let text = field.text()?;
-    let network = text.parse().ok().or_else(|| with_leading_zeros(text));
+    let network = pasted::unpadded(text).parse().ok();
     if network.is_none() {
         let example = match text.trim().parse::<IpAddr>() {
             Ok(address) if address.is_ipv4() => format!("{address}/32"),
@@ -301,17 +301,4 @@ fn network(field: &Field<'_>) -> Option<IpNet> {
         ));
     }
     network.map(|network: IpNet| network.trunc())
-}
-
-/// The API server accepts leading zeros in IPv4 addresses, and reads the numbers as decimal.
-fn with_leading_zeros(text: &str) -> Option<IpNet> {
-    let parts: Vec<_> = text
-        .split('.')
-        .map(|part| {
-            let rest = part.trim_start_matches('0');
-            let is_zero = !rest.starts_with(|letter: char| letter.is_ascii_digit());
-            format!("{}{rest}", if is_zero { "0" } else { "" })
-        })
-        .collect();
-    (parts.len() == 4).then(|| parts.join("."))?.parse().ok()
 }

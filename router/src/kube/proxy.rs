@@ -168,7 +168,7 @@ pub(crate) fn cidrs(value: &Value) -> Vec<IpNet> {
     }
     let items = value.as_str().unwrap_or_default().split(',');
     items
-        .filter_map(|item| Some(item.trim().parse::<IpNet>().ok()?.trunc()))
+        .filter_map(|item| Some(pasted::unpadded(item.trim()).parse::<IpNet>().ok()?.trunc()))
         .collect()
 }
 
@@ -224,6 +224,7 @@ mod tests {
             "clusterCIDR: 10.244.0.0/16,fd00::/56\ndetectLocalMode: \"\"",
             "# clusterCIDR: 10.0.0.0/8\r\nclusterCIDR: '10.244.0.1/16, FD00::/56' # pods\r\n",
             r#"{"ClusterCIDR": "10.244.0.0/16,fd00::/56", "DetectLocalMode": "ClusterCIDR"}"#,
+            "clusterCIDR: 010.244.000.000/16,fd00::/56",
             r#"{"DetectLocal": {"ClusterCIDRs": ["10.244.0.0/16", "fd00::/56"]}}"#,
         ] {
             let Proxy { cidrs, mode } = read(text);

@@ -455,7 +455,7 @@ fn to_toml_round_trips() {
             "--vtep=h",
             "--ipam-init=seed=a,b",
             "--mtu=1376",
-            "--trusted-subnets=10.0.0.0/8,fd00::/8",
+            "--trusted-subnets=10.0.0.0/8,192.168.001.000/24,fd00::/8",
             "--encryption=off",
             "--kubernetes",
             "--password-secret=weft-password",

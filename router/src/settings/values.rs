@@ -163,7 +163,7 @@ pub(super) fn secret(text: &str) -> Result<String, String> {
 }
 
 fn network(text: &str) -> Result<IpNet, String> {
-    let subnet: IpNet = text.parse().map_err(|_| {
+    let subnet: IpNet = pasted::unpadded(text).parse().map_err(|_| {
         "not a network in CIDR form: write it as 10.0.0.0/8, one node as 192.0.2.7/32".to_owned()
     })?;
     match subnet.trunc() {
@@ -192,7 +192,7 @@ pub(super) fn routed_network(text: &str) -> Result<IpNet, String> {
 }
 
 pub(super) fn egress_network(text: &str) -> Result<IpNet, String> {
-    match text.parse::<IpNet>() {
+    match pasted::unpadded(text).parse::<IpNet>() {
         Ok(own) if own != own.trunc() => Err(format!(
             "has host bits set: write {}, or {} to allow all of these",
             own.addr(),

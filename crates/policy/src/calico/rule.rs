@@ -323,7 +323,7 @@ pub(super) fn networks(fields: &mut Fields, name: &str) -> Result<Vec<IpNet>, Ma
     let texts: Vec<String> = fields.take(name)?.unwrap_or_default();
     let networks = texts.into_iter().map(|text| {
         let address = || text.parse::<IpAddr>().map(IpNet::from);
-        let network = text.parse().or_else(|_| address());
+        let network = pasted::unpadded(&text).parse().or_else(|_| address());
         network.map(|network: IpNet| network.trunc()).map_err(|_| {
             let remedy = "must be an address or a network such as 10.0.0.0/8";
             ManifestError::new(name, &Value::from(text.as_str()), remedy)
