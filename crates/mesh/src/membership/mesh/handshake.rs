@@ -354,12 +354,16 @@ impl Mesh {
         let connection = self.core.neighbours.get(conn);
         let connection = connection.filter(|connection| connection.phase == Phase::Established);
         let entry = connection.and_then(|one| self.core.roster.entry(one.hello.as_ref()?.id));
-        let reason = match entry.is_some_and(|entry| !entry.left) {
+        let member = entry.filter(|entry| !entry.left).map(|entry| entry.id);
+        let reason = match member.is_some() {
             true => "its router was stopped, or its host shut down",
             false => "peer left the network",
         };
         self.core.close(conn, "peer is leaving");
         self.connection_closed(conn, reason, false, now);
+        if let Some(id) = member {
+            self.member_stopped(id, now);
+        }
     }
 
     /// Checks a Hello for conflicts with this node's settings and the known peers.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use wire::PeerId;
 
 use super::Mesh;
-use crate::links::{LinkChange, PeerUpdate};
+use crate::links::{Gone, LinkChange, PeerUpdate};
 use crate::membership::core::Timer;
 use crate::membership::entry::Entry;
 use crate::membership::peer::{Peer, PeerView, Why};
@@ -146,6 +146,18 @@ impl Mesh {
         self.dialler.release_targets(&mut self.core, id, now);
         if let Some(name) = self.core.name_of(id) {
             names::resolve(&mut self.core, &self.own, &name, now);
+        }
+    }
+
+    /// Ends the link of a neighbour that has said that it stops. The entry that says so does that
+    /// too, unless the one after it has overtaken it by way of another neighbour.
+    pub(super) fn member_stopped(&mut self, id: PeerId, now: Duration) {
+        let is_lost = |peer: &&mut Peer| peer.reported && !peer.is_reachable();
+        if let Some(peer) = self.core.roster.get_mut(id).filter(is_lost) {
+            peer.reset_link(now);
+            reports::unreachable(&mut self.core, id);
+            let why = Gone::Left;
+            reports::update(&mut self.core, PeerUpdate::Gone { id, why });
         }
     }
 

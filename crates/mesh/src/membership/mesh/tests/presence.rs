@@ -158,6 +158,33 @@ fn the_target_of_a_stopped_member_stands_for_it_and_is_dialled() {
 }
 
 #[test]
+fn the_link_of_a_stopped_member_ends_whenever_gossip_arrives() {
+    for gossip_before in 0..3 {
+        let mut bench = Bench::new(&[]);
+        let (witness, conn) = (bench.peer(&node(7, 1)), bench.peer(&node(9, 1)));
+        bench.link_up(9);
+        bench.take();
+        let (mut stopped, mut member) = (entry(9, 1, &[5, 7]), entry(9, 1, &[]));
+        (stopped.left, stopped.version, member.version) = (true, 101, 102);
+        for (step, own) in [Some(stopped), Some(member.clone()), None]
+            .into_iter()
+            .enumerate()
+        {
+            if step == gossip_before {
+                bench.tell(witness, [member.clone()]);
+            }
+            bench.tell(conn, own);
+        }
+        let leaving = Refusal::new(RefusalCode::Leaving, "this node is leaving");
+        bench.say(conn, &Message::Refuse(leaving));
+        assert!(bench.is_gone(9), "gossip before step {gossip_before}");
+        let view = bench.view(9).unwrap();
+        assert_ne!(view.state, PeerState::Up);
+        assert!(view.reason.unwrap().contains("its router was stopped"));
+    }
+}
+
+#[test]
 fn the_last_entry_has_addresses_that_were_not_published_yet() {
     let mut bench = Bench::new(&[]);
     bench.mesh.core.config.stays_member = true;
