@@ -7,13 +7,22 @@ use nix::sys::signal::Signal;
 
 use crate::cluster::{assert_all_reach, cluster, eventually, pings, pings_soon, sh, v4};
 
-/// A stopping router notifies its peers, which end its links at once. It removes its interfaces,
-/// but the bridge stays while it has pods.
+/// A stopping router notifies its neighbours, which end its links at once. It removes its
+/// interfaces, but the bridge stays while it has pods.
 #[test]
 #[ignore = "needs namespaces: .ci/test"]
 fn stopped_router_loses_its_links() {
     let mut world = cluster(3, 1, &[]);
     assert_all_reach(&world);
+    // Pods talk before that. Only neighbours hear of the stop; others find the link down.
+    eventually("the others are its neighbours", || {
+        let peers = world.nodes[2].status().unwrap().peers;
+        peers
+            .iter()
+            .filter(|peer| peer.control_hops == Some(1))
+            .count()
+            == 2
+    });
     world.end_router(2, Signal::SIGTERM).unwrap();
     let left = &world.nodes[2];
     eventually("the others list it without a link", || {
