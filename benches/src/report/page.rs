@@ -1,6 +1,6 @@
 //! The HTML page: machine, plots, tables and all results.
 
-use maud::{DOCTYPE, Markup, PreEscaped, html};
+use maud::{DOCTYPE, Html, html};
 
 use super::plots::Plot;
 use crate::mtu;
@@ -57,7 +57,7 @@ pub(super) fn render(record: &Record, plots: &[Plot]) -> anyhow::Result<String> 
                 meta charset="utf-8";
                 meta name="viewport" content="width=device-width, initial-scale=1";
                 title { "weft-bench, " (record.taken()) }
-                style { (PreEscaped(STYLE)) }
+                style { (Html::from_already_escaped_const(STYLE)) }
             }
             body {
                 h1 { "weft-bench" }
@@ -76,7 +76,7 @@ pub(super) fn render(record: &Record, plots: &[Plot]) -> anyhow::Result<String> 
                         p { (about) }
                         @for plot in plots.iter().filter(|plot| plot.bench == bench) {
                             figure id=(plot.name) {
-                                (PreEscaped(&plot.svg))
+                                (Html::from_already_escaped(plot.svg.clone()))
                                 figcaption { (plot.caption) }
                             }
                         }
@@ -94,14 +94,14 @@ pub(super) fn render(record: &Record, plots: &[Plot]) -> anyhow::Result<String> 
                 (checks(record))
                 (method(record))
                 (runs(record))
-                script type="application/json" id="record" { (PreEscaped(raw)) }
+                script type="application/json" id="record" { (Html::from_already_escaped(raw)) }
             }
         }
     };
     Ok(page.into_string())
 }
 
-fn table(table: &Table) -> Markup {
+fn table(table: &Table) -> Html {
     html! {
         details {
             summary {
@@ -135,7 +135,7 @@ fn table(table: &Table) -> Markup {
     }
 }
 
-fn checks(record: &Record) -> Markup {
+fn checks(record: &Record) -> Html {
     html! {
         @if !record.checks.is_empty() {
             h2 { "Headers against counters" }
@@ -152,7 +152,7 @@ fn checks(record: &Record) -> Markup {
 }
 
 /// Everything that is needed to repeat the run.
-fn method(record: &Record) -> Markup {
+fn method(record: &Record) -> Html {
     let machine = &record.machine;
     html! {
         h2 { "Machine and commands" }
@@ -173,7 +173,7 @@ fn method(record: &Record) -> Markup {
     }
 }
 
-fn runs(record: &Record) -> Markup {
+fn runs(record: &Record) -> Html {
     html! {
         h2 { "Every run" }
         details {
