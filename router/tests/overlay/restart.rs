@@ -14,7 +14,7 @@ use crate::cluster::{assert_all_reach, cluster, eventually, pings, pings_soon, s
 fn stopped_router_loses_its_links() {
     let mut world = cluster(3, 1, &[]);
     assert_all_reach(&world);
-    // Pods talk before that. Only neighbours hear of the stop; others find the link down.
+    // Only neighbours are told of a stop, and links can work before the routers are neighbours.
     eventually("the others are its neighbours", || {
         let peers = world.nodes[2].status().unwrap().peers;
         peers

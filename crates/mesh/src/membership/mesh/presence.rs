@@ -149,8 +149,9 @@ impl Mesh {
         }
     }
 
-    /// Ends the link of a neighbour that has said that it stops. The entry that says so does that
-    /// too, unless the one after it has overtaken it by way of another neighbour.
+    /// Ends the link of a neighbour whose router stops. It publishes an entry with `left`, which
+    /// ends the link, and then one that keeps it a member. If gossip brings the second entry first,
+    /// the first is discarded as old, and only its `Leaving` refusal is left to end the link.
     pub(super) fn member_stopped(&mut self, id: PeerId, now: Duration) {
         let is_lost = |peer: &&mut Peer| peer.reported && !peer.is_reachable();
         if let Some(peer) = self.core.roster.get_mut(id).filter(is_lost) {
