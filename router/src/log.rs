@@ -21,9 +21,6 @@ static RECENT: LazyLock<Shared<Ring>> = LazyLock::new(Shared::default);
 
 /// Logs to standard error, which systemd and Kubernetes collect. `level` is that of `--log-level`.
 pub fn start(level: &str) {
-    // kube logs every failed attempt in a long line. The condition `kubernetes_api` has the reason.
-    let quiet = format!("kube_runtime=off,{level}");
-    let filter = EnvFilter::try_new(quiet).unwrap_or_else(|_| EnvFilter::new("info"));
     let stderr = fmt::layer()
         .with_writer(io::stderr)
         // Otherwise it prints that it cannot write the log, and panics if standard error is closed.
@@ -31,7 +28,16 @@ pub fn start(level: &str) {
         .with_ansi(io::stderr().is_terminal());
     let memory = fmt::layer().with_writer(|| Memory).with_ansi(false);
     let registry = tracing_subscriber::registry();
-    registry.with(filter).with(stderr).with(memory).init();
+    let filtered = registry.with(filter(level));
+    filtered.with(stderr).with(memory).init();
+}
+
+/// Silences kube unless `level` names its crates. It logs every failed attempt, and an answer that
+/// it cannot parse in full, even a Secret. The condition `kubernetes_api` has the reason.
+fn filter(level: &str) -> EnvFilter {
+    let quiet = "kube_client=off,kube_runtime=off";
+    EnvFilter::try_new(format!("{quiet},{level}"))
+        .unwrap_or_else(|_| EnvFilter::new(format!("{quiet},info")))
 }
 
 /// The last events of weft's own code.
@@ -92,6 +98,8 @@ impl Ring {
 
 #[cfg(test)]
 mod tests {
+    use tracing::Level;
+
     use super::*;
 
     #[test]
@@ -104,6 +112,24 @@ mod tests {
         assert!((CAPACITY / 2..=CAPACITY).contains(&bytes), "{bytes}");
         assert!(ring.events.back().unwrap().ends_with(" 9999"));
         assert_eq!(ring.dropped + ring.events.len() as u64, 10_000);
+    }
+
+    #[test]
+    fn answers_of_the_api_server_are_logged_only_on_request() {
+        for (level, is_logged) in [
+            ("info", false),
+            ("trace", false),
+            ("mesh=debug,warn", false),
+            ("mesh=invalid", false),
+            ("kube_client=warn,info", true),
+        ] {
+            let log = tracing_subscriber::registry().with(filter(level));
+            tracing::subscriber::with_default(log, || {
+                let kube = tracing::enabled!(target: "kube_client::client", Level::WARN);
+                assert_eq!(kube, is_logged, "{level}");
+                assert!(tracing::enabled!(Level::WARN), "{level}");
+            });
+        }
     }
 
     #[test]
