@@ -25,7 +25,7 @@ impl FromStr for Mute {
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let network = |text: &str| {
             let address = text.parse::<IpAddr>().map(IpNet::from);
-            address.or_else(|_| text.parse()).ok()
+            address.ok().or_else(|| crate::padded_network(text))
         };
         let with_port = text.rsplit_once(':').filter(|_| network(text).is_none());
         let protocol = ["tcp", "udp", "sctp"].into_iter().find(|protocol| {
@@ -127,7 +127,7 @@ mod tests {
             "asked": {"name": "db.pay.svc", "kind": "outside", "address": "10.96.0.20"}});
         let flow: FailedFlow = serde_json::from_value(flow).unwrap();
         let ends = "shop/web-1 shop/web web shop node1 10.32.0.2 10.32.0.0/24 fd00::7 fd00::1/64 \
-            db.pay.svc 10.96.0.20";
+            db.pay.svc 10.96.0.20 010.032.000.000/24";
         let others = "shop/we pay/web sho node2 10.32.0.3 10.33.0.0/16 fd00::8 db.shop.svc";
         for (names, is_end) in [(ends, true), (others, false)] {
             for name in names.split(' ') {

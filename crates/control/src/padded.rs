@@ -1,8 +1,14 @@
-//! Networks in JSON that people have typed.
+//! Networks that people have typed. `ipnet` refuses octets with leading zeros.
 
+use ipnet::IpNet;
 use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize as _, Deserializer};
 use serde_json::Value;
+
+/// Reads a network in CIDR form, whose octets may have leading zeros.
+pub fn padded_network(text: &str) -> Option<IpNet> {
+    pasted::unpadded(text).parse().ok()
+}
 
 /// For `deserialize_with`: reads a network, or a list of them, whose octets may have leading zeros.
 ///

@@ -223,10 +223,10 @@ impl FromStr for Ranges {
 /// Accepted prefix lengths: there must be room for a node's bridge and a few pods, and an IPv4
 /// range must not exceed the largest private block (RFC 1918 §3).
 fn range(text: &str) -> Result<IpNet, String> {
-    let range: IpNet = pasted::unpadded(text).parse().map_err(|_| {
+    let range = crate::padded_network(text).ok_or(
         "not a CIDR: write a network and prefix length as in 10.32.0.0/12, or for dual-stack an IPv4 \
-         and an IPv6 range with a comma between them, or dual"
-    })?;
+         and an IPv6 range with a comma between them, or dual",
+    )?;
     let (min, max) = match range {
         IpNet::V4(_) => (8, 29),
         IpNet::V6(_) => (32, 120),

@@ -166,7 +166,7 @@ impl Plan {
             return Err(annotation.invalid("the range is too small for fixed addresses"));
         };
         let address = item.parse::<IpAddr>().map(IpNet::from);
-        let Ok(network) = address.or_else(|_| item.parse()) else {
+        let Some(network) = address.ok().or_else(|| control::padded_network(item)) else {
             if let Some((at, odd)) =
                 pasted::odd(annotation.value).find(|(_, odd)| item.contains(odd.0))
             {
@@ -252,6 +252,15 @@ mod tests {
         let found = wanted("db", &[(ADDRESS, "")], &ALLOWED);
         assert_eq!(found, "Within(10.32.1.128/25)");
         assert_eq!(wanted("db", &[("weft/audit", "true")], &[]), "Any");
+    }
+
+    #[test]
+    fn networks_may_have_leading_zeros() {
+        let allowed = [(ADDRESSES, "010.032.001.000/24")];
+        let found = wanted("db-1", &[(ADDRESSES, "10.32.001.016/28")], &allowed);
+        assert_eq!(found, "Address(10.32.1.17)");
+        let found = wanted("db", &[], &[(SUBNET, "10.032.01.128/25")]);
+        assert_eq!(found, "Within(10.32.1.128/25)");
     }
 
     #[test]

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use control::{EndKind, FailedEnd, FlowEnd, FlowsBy, PolicyEnd};
-use ipnet::IpNet;
 use policy::{Cluster, DomainName, Pod};
 
 use super::Key;
@@ -295,9 +294,8 @@ impl End {
     /// Whether this is the end's pod, its workload, one of its labels, its namespace, its node, its
     /// DNS name, its address or a network around it.
     pub(super) fn is(&self, text: &str) -> bool {
-        let is_within = text
-            .parse()
-            .is_ok_and(|net: IpNet| net.contains(&self.address));
+        let is_within =
+            control::padded_network(text).is_some_and(|net| net.contains(&self.address));
         if text.parse() == Ok(self.address) || is_within || self.node() == Some(text) {
             return true;
         }

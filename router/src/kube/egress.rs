@@ -71,10 +71,11 @@ fn address(text: &str) -> Result<IpAddr, String> {
 }
 
 fn network(text: &str) -> Result<IpNet, String> {
-    match text.parse::<IpAddr>().map(IpNet::from).or(text.parse()) {
-        Ok(network) if network == network.trunc() => Ok(network),
-        Ok(network) => Err(format!("write {} or {}", network.trunc(), network.addr())),
-        Err(_) => Err("list networks, as in 198.51.100.0/24,203.0.113.7".to_owned()),
+    let address = text.parse::<IpAddr>().map(IpNet::from);
+    match address.ok().or_else(|| control::padded_network(text)) {
+        Some(network) if network == network.trunc() => Ok(network),
+        Some(network) => Err(format!("write {} or {}", network.trunc(), network.addr())),
+        None => Err("list networks, as in 198.51.100.0/24,203.0.113.7".to_owned()),
     }
 }
 
@@ -90,7 +91,10 @@ mod tests {
 
     #[test]
     fn lists_keep_their_order() {
-        let binding = read(Some("192.0.2.8, 192.0.2.7,fd00::1"), Some("10.0.0.0/8,::7"));
+        let binding = read(
+            Some("192.0.2.8, 192.0.2.7,fd00::1"),
+            Some("010.0.0.0/8,::7"),
+        );
         let expected = Binding {
             sources: Vec::from(["192.0.2.8", "192.0.2.7", "fd00::1"].map(|at| at.parse().unwrap())),
             destinations: Vec::from(["10.0.0.0/8", "::7/128"].map(|net| net.parse().unwrap())),

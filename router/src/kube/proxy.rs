@@ -168,7 +168,7 @@ pub(crate) fn cidrs(value: &Value) -> Vec<IpNet> {
     }
     let items = value.as_str().unwrap_or_default().split(',');
     items
-        .filter_map(|item| Some(pasted::unpadded(item.trim()).parse::<IpNet>().ok()?.trunc()))
+        .filter_map(|item| Some(control::padded_network(item.trim())?.trunc()))
         .collect()
 }
 

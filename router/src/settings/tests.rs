@@ -485,6 +485,23 @@ fn to_toml_round_trips() {
     }
 }
 
+#[test]
+fn leading_zeros_in_a_network_change_no_setting() {
+    let all = table::SECTIONS.iter().flat_map(|(_, settings)| *settings);
+    for flag in all.map(table::Setting::flag) {
+        for (plain, padded) in [
+            ("10.32.64.0/20", "10.032.064.000/20"),
+            ("192.168.1.0/24", "192.168.001.000/24"),
+        ] {
+            let [plain, padded] = [plain, padded].map(|network| {
+                let outcome = settings(&[&format!("--{flag}={network}")], "");
+                format!("{outcome:?}").replace(padded, plain)
+            });
+            assert_eq!(padded, plain, "--{flag}");
+        }
+    }
+}
+
 proptest! {
     #[test]
     fn parses_any_file_without_panicking(text in "[a-z_=\\[\\]\"0-9, \n.#-]{0,200}") {

@@ -4,6 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use control::padded_network;
 use ipnet::IpNet;
 use tracing_subscriber::EnvFilter;
 use wire::{NextHop, PeerName, vxlan};
@@ -122,9 +123,7 @@ pub(super) struct IpamInit {
 
 pub(super) fn node_address(text: &str) -> Result<NodeAddressChoice, String> {
     if text.contains('/') {
-        let net: IpNet = text
-            .parse()
-            .map_err(|_| "not a CIDR: write a network as in 192.0.2.0/24".to_owned())?;
+        let net = padded_network(text).ok_or("not a CIDR: write a network as in 192.0.2.0/24")?;
         return Ok(NodeAddressChoice::Within(net.trunc()));
     }
     match ifname(text) {
@@ -134,9 +133,8 @@ pub(super) fn node_address(text: &str) -> Result<NodeAddressChoice, String> {
 }
 
 pub(super) fn subnet(text: &str) -> Result<IpNet, String> {
-    let subnet: IpNet = text
-        .parse()
-        .map_err(|_| "not a subnet in CIDR form: write it as 10.32.64.0/20".to_owned())?;
+    let subnet =
+        padded_network(text).ok_or("not a subnet in CIDR form: write it as 10.32.64.0/20")?;
     if subnet.trunc() != subnet {
         let network = subnet.trunc();
         return Err(format!("has host bits set: write {network}"));
@@ -163,9 +161,8 @@ pub(super) fn secret(text: &str) -> Result<String, String> {
 }
 
 fn network(text: &str) -> Result<IpNet, String> {
-    let subnet: IpNet = pasted::unpadded(text).parse().map_err(|_| {
-        "not a network in CIDR form: write it as 10.0.0.0/8, one node as 192.0.2.7/32".to_owned()
-    })?;
+    let subnet = padded_network(text)
+        .ok_or("not a network in CIDR form: write it as 10.0.0.0/8, one node as 192.0.2.7/32")?;
     match subnet.trunc() {
         network if network == subnet => Ok(subnet),
         network => Err(format!("has host bits set: write {network}")),
@@ -192,8 +189,8 @@ pub(super) fn routed_network(text: &str) -> Result<IpNet, String> {
 }
 
 pub(super) fn egress_network(text: &str) -> Result<IpNet, String> {
-    match pasted::unpadded(text).parse::<IpNet>() {
-        Ok(own) if own != own.trunc() => Err(format!(
+    match padded_network(text) {
+        Some(own) if own != own.trunc() => Err(format!(
             "has host bits set: write {}, or {} to allow all of these",
             own.addr(),
             own.trunc()

@@ -148,7 +148,7 @@ fn end<'a>(
         addresses.extend(node.addresses.iter().chain(&node.overlay_addresses));
     }
     let mut networks = BTreeSet::from_iter(addresses.into_iter().map(IpNet::from));
-    networks.extend(text.parse::<IpNet>().map(|net| net.trunc()));
+    networks.extend(control::padded_network(text).map(|net| net.trunc()));
     if pods.is_empty() && networks.is_empty() {
         let all = cluster.pods.iter().map(|pod| &**pod);
         pods = all.filter(|pod| pod.namespace == text).collect();
