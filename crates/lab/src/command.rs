@@ -208,7 +208,7 @@ fn up(args: &UpArgs) -> anyhow::Result<ExitCode> {
     }
     let addresses = world.pods.iter().map(|pod| pod.address.addr().to_string());
     print(&format!("\n{}", next_steps(addresses, true)))?;
-    if args.ui {
+    if args.ui && routers == ExitCode::SUCCESS {
         return ui::serve(&world, &weft(), &interrupt);
     }
     Ok(match matrix.is_none_or(|matrix| matrix.ok) {

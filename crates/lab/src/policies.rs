@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, HashSet};
 use std::fs;
 use std::net::{IpAddr, SocketAddr};
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
 use anyhow::Context;
@@ -122,7 +123,7 @@ impl PolicyFile {
     pub fn read(paths: &[impl AsRef<Path>]) -> anyhow::Result<Self> {
         let (mut files, mut manifests) = (BTreeMap::new(), Vec::new());
         for path in paths {
-            for path in files::in_place(path.as_ref())? {
+            for path in files::expand(path.as_ref())? {
                 let (text, documents) = files::read(&path)?;
                 manifests.extend(documents);
                 let stem = path.file_stem().unwrap_or_default().to_string_lossy();
@@ -144,13 +145,19 @@ impl PolicyFile {
         let mut namespaces = Namespaces::of(manifests);
         let has_servers = pods.iter().any(|pod| !pod.ports.is_empty());
         let mut notes = workloads::notes(manifests);
-        if !pods.is_empty() || !policies.cover(NAMESPACE) {
+        if pods.is_empty() && policies.are_meant_for(NAMESPACE) {
+            notes.extend(policies.without_pods(|subject| namespaces.is_inside(subject, NAMESPACE)));
+        } else {
             let has_workloads = manifests.iter().any(workloads::is_workload);
             policies.add_examples(&mut pods, &mut namespaces, has_workloads);
-            notes.extend(policies.without_pods(&pods, &namespaces));
+            notes.extend(
+                policies.without_pods(|subject| {
+                    pods.iter().any(|pod| namespaces.selects(subject, pod))
+                }),
+            );
         }
         for pod in pods.iter_mut().filter(|pod| pod.ports.is_empty()) {
-            if !has_servers || policies.select(pod, &namespaces) {
+            if !has_servers || policies.may_decide(pod, &namespaces) {
                 policies.add_ports(pod);
             }
         }
@@ -168,6 +175,8 @@ impl PolicyFile {
     pub(super) fn write(&self, layout: &Layout) -> anyhow::Result<()> {
         let directory = layout.dir().join("policies");
         fs::create_dir_all(&directory)?;
+        // The files may have Secrets.
+        fs::set_permissions(&directory, fs::Permissions::from_mode(0o700))?;
         for (name, text) in &self.files {
             fs::write(directory.join(format!("{name}.yaml")), text)?;
         }

@@ -458,6 +458,9 @@ fn policies_are_tried_with_named_ports() {
         let saved = ["lab", "exec", place, "--", "ls", "/run/weft-lab/policies"];
         assert_eq!(text(&weft(&saved).stdout), "policy.yaml\n");
     }
+    let stat = "stat -c %a /run/weft-lab/policies";
+    let mode = weft(&["lab", "exec", "a", "--", "sh", "-c", stat]);
+    assert_eq!(text(&mode.stdout), "700\n", "manifests may have Secrets");
 
     let show = weft(&["lab", "show", "--json"]);
     assert!(show.status.success(), "{}", text(&show.stderr));

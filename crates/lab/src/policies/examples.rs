@@ -21,6 +21,8 @@ pub(super) struct Policies {
     /// The pods that each selects, with its kind and name.
     subjects: Vec<(PodSelector, String)>,
     rules: Vec<Rule>,
+    /// Whether one of them limits outgoing connections.
+    has_egress: bool,
 }
 
 impl Policies {
@@ -31,6 +33,7 @@ impl Policies {
             if kind.eq_ignore_ascii_case("NetworkPolicy")
                 && let Ok(policy) = NetworkPolicy::try_from(manifest.clone())
             {
+                all.has_egress |= policy.egress.is_some();
                 let rules = policy.ingress.into_iter().chain(policy.egress);
                 all.rules.extend(rules.flatten());
                 let name = format!("NetworkPolicy {}/{}", policy.namespace, policy.name);
@@ -42,6 +45,7 @@ impl Policies {
             } else if kind.eq_ignore_ascii_case("ClusterNetworkPolicy")
                 && let Ok(policy) = ClusterPolicy::try_from(manifest.clone())
             {
+                all.has_egress |= !policy.egress.is_empty();
                 let rules = policy.ingress.into_iter().chain(policy.egress);
                 all.rules.extend(rules.map(|rule| rule.rule));
                 let name = format!("ClusterNetworkPolicy {}", policy.name);
@@ -51,22 +55,27 @@ impl Policies {
         all
     }
 
-    /// Whether a policy applies to pods in this namespace, which has no labels but its name.
-    pub(super) fn cover(&self, namespace: &str) -> bool {
-        let mut subjects = self.subjects.iter();
-        subjects.any(|(subject, _)| Namespaces::default().is_inside(subject, namespace))
+    /// Whether a policy is in this namespace, or all of them apply to it whatever its labels are.
+    pub(super) fn are_meant_for(&self, namespace: &str) -> bool {
+        let subjects = || self.subjects.iter().map(|(subject, _)| subject);
+        let named = policy::Namespaces::Named(namespace.to_owned());
+        let applies = |subject| Namespaces::default().is_inside(subject, namespace);
+        subjects().any(|subject| subject.namespaces == named)
+            || (!self.subjects.is_empty() && subjects().all(applies))
     }
 
-    /// Whether a policy selects the pod.
-    pub(super) fn select(&self, pod: &Identity, namespaces: &Namespaces) -> bool {
+    /// Whether a policy may decide connections to the pod. One for egress may do so for any pod.
+    pub(super) fn may_decide(&self, pod: &Identity, namespaces: &Namespaces) -> bool {
         let mut subjects = self.subjects.iter();
-        subjects.any(|(subject, _)| namespaces.selects(subject, pod))
+        self.has_egress || subjects.any(|(subject, _)| namespaces.selects(subject, pod))
     }
 
-    /// A note for each policy that selects none of the pods.
-    pub(super) fn without_pods(&self, pods: &[Identity], namespaces: &Namespaces) -> Vec<String> {
-        let is_idle = |subject| !pods.iter().any(|pod| namespaces.selects(subject, pod));
-        let idle = self.subjects.iter().filter(|(subject, _)| is_idle(subject));
+    /// A note for each policy whose selector has no pods.
+    pub(super) fn without_pods(&self, has_pods: impl Fn(&PodSelector) -> bool) -> Vec<String> {
+        let idle = self
+            .subjects
+            .iter()
+            .filter(|(subject, _)| !has_pods(subject));
         let note = |name: &str| format!("{name} selects no pod: check its namespace and selector");
         idle.map(|(_, name)| note(name)).collect()
     }
@@ -88,8 +97,8 @@ impl Policies {
         }
     }
 
-    /// Adds a pod for each selector that matches none. Beside workloads, only those of rules count,
-    /// or a mistake in a policy's own selector would not show.
+    /// Adds a pod for each selector that matches none. With workloads, a policy's own selector gets
+    /// no pod, so that a typo in it shows.
     pub(super) fn add_examples(
         &self,
         pods: &mut Vec<Identity>,
@@ -113,7 +122,7 @@ impl Policies {
         let Some(first) = pods.first().cloned() else {
             return;
         };
-        // Otherwise the workloads show what is denied.
+        // Workloads with different labels are strangers to each other, and need no more.
         if pods.len() > given || pods.iter().all(|pod| pod.labels == first.labels) {
             add(pods, first.namespace, Labels::new());
             add(pods, STRANGER.to_owned(), Labels::new());
@@ -167,7 +176,7 @@ impl Namespaces {
         self.is_inside(selector, &pod.namespace) && selector.pods.matches(&pod.labels)
     }
 
-    fn is_inside(&self, selector: &PodSelector, namespace: &str) -> bool {
+    pub(super) fn is_inside(&self, selector: &PodSelector, namespace: &str) -> bool {
         let only_name = Labels::from([(NAMESPACE_NAME.to_owned(), namespace.to_owned())]);
         match &selector.namespaces {
             policy::Namespaces::Named(name) => name == namespace,

@@ -9,7 +9,7 @@ use policy::MAX_TEXT;
 use serde_json::Value;
 
 /// The files that an argument stands for. Of a directory, these are its manifests.
-pub(super) fn in_place(path: &Path) -> anyhow::Result<Vec<PathBuf>> {
+pub(super) fn expand(path: &Path) -> anyhow::Result<Vec<PathBuf>> {
     if path == Path::new("-") {
         return Ok(vec!["/dev/stdin".into()]);
     }
@@ -17,10 +17,10 @@ pub(super) fn in_place(path: &Path) -> anyhow::Result<Vec<PathBuf>> {
         return Ok(vec![path.to_owned()]);
     }
     let shown = path.display();
-    let mut files = fs::read_dir(path)
-        .and_then(|entries| Result::from_iter(entries.map(|entry| Ok(entry?.path()))))
+    let mut files: Vec<_> = fs::read_dir(path)
+        .and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect())
         .with_context(|| format!("cannot read {shown}"))?;
-    Vec::retain(&mut files, |file: &PathBuf| {
+    files.retain(|file| {
         let end = file.extension().unwrap_or_default();
         let mut ends = ["yaml", "yml", "json"].into_iter();
         ends.any(|known| end.eq_ignore_ascii_case(known))
@@ -48,7 +48,7 @@ pub(super) fn read(path: &Path) -> anyhow::Result<(String, Vec<Value>)> {
         true => format!("{shown} is not valid YAML; if it is a template, render it first"),
         false => format!("{shown} is not valid YAML"),
     })?;
-    // The routers refuse an empty file, and a comment keeps it for experiments.
+    // Routers refuse an empty file.
     let text = if text.is_empty() {
         "#\n".to_owned()
     } else {

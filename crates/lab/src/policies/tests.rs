@@ -112,6 +112,34 @@ fn a_pod_that_a_policy_selects_is_always_a_server() {
     );
 }
 
+#[test]
+fn any_pod_is_a_server_if_a_policy_limits_egress() {
+    let to_db = "to: [{podSelector: {matchLabels: {app: db}}}], ports: [{port: 5432}]";
+    let network_policy = |egress: &str| {
+        format!(
+            "{{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {{name: a}}, spec: \
+             {{podSelector: {{matchLabels: {{app: web}}}}, policyTypes: [Egress], egress: [{egress}]}}}}"
+        )
+    };
+    let cluster_policy = "{apiVersion: policy.networking.k8s.io/v1alpha2, \
+        kind: ClusterNetworkPolicy, metadata: {name: a}, spec: {tier: Admin, priority: 1, subject: \
+        {pods: {namespaceSelector: {}, podSelector: {matchLabels: {app: web}}}}, \
+        egress: [{action: Deny, to: [{namespaces: {}}]}]}}";
+    let db = workload("Deployment", "db", "").replace("{containerPort: 1}", "");
+    for (db, policy, ports) in [
+        ("", network_policy(&format!("{{{to_db}}}")), " tcp/5432"),
+        (&db, network_policy(&format!("{{{to_db}}}")), " tcp/5432"),
+        (&db, network_policy(""), ""),
+        (&db, cluster_policy.to_owned(), ""),
+    ] {
+        assert_eq!(
+            pods(&(workload("Deployment", "web", "") + db + &policy)),
+            ["default/web tcp/1", &format!("default/db tcp/80{ports}")],
+            "{policy}"
+        );
+    }
+}
+
 /// As in Kubernetes' task "Declare Network Policy", whose client has no manifest.
 #[test]
 fn a_lone_workload_gets_clients_that_are_allowed_and_denied() {
@@ -211,9 +239,26 @@ fn policies_for_the_usual_pods_keep_them() {
          metadata: {name: a}, spec: {tier: Admin, priority: 1, subject: {namespaces: {}}}}",
     ] {
         let policies = Policies::of(&policy::documents(text).unwrap());
-        assert!(policies.cover(NAMESPACE), "{text}");
+        assert!(policies.are_meant_for(NAMESPACE), "{text}");
         assert_eq!(read(text).unwrap().pods, []);
     }
+}
+
+#[test]
+fn a_policy_outside_the_usual_pods_gets_a_pod_or_a_note() {
+    let inside = |namespace| {
+        format!(
+            "{{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {{name: a, \
+             namespace: {namespace}}}, spec: {{podSelector: {{matchLabels: {{app: db}}}}}}}}\n---\n"
+        )
+    };
+    let everywhere = "{apiVersion: policy.networking.k8s.io/v1alpha2, kind: ClusterNetworkPolicy, \
+         metadata: {name: a}, spec: {tier: Admin, priority: 1, subject: {namespaces: {}}}}";
+    assert_eq!(pods(&(inside("shop") + everywhere)), ["shop/db tcp/80"]);
+    assert_eq!(
+        read(&(inside("shop") + &inside("lab"))).unwrap().notes,
+        ["NetworkPolicy shop/a selects no pod: check its namespace and selector"]
+    );
 }
 
 fn selector() -> impl Strategy<Value = Value> {
