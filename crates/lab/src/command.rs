@@ -6,6 +6,7 @@ use std::io::{self, Write};
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::{Command, ExitCode};
+use std::time::SystemTime;
 
 use anyhow::{Context, anyhow, bail};
 use clap::{Subcommand, value_parser};
@@ -221,6 +222,13 @@ fn show_standing(show: &ShowArgs) -> anyhow::Result<ExitCode> {
     let interrupt = Interrupt::install().context("cannot catch signals")?;
     let world = standing()?;
     let mut progress = Progress::stderr();
+    if world.has_policies() {
+        progress.step("waiting for the routers to read the policies");
+        let directory = world.layout().policies();
+        let pending = policies::edits::pending(&directory, SystemTime::now());
+        interrupt
+            .sleep(pending.with_context(|| format!("cannot read {}", directory.display()))?)?;
+    }
     let examined = Results::of(&world, show, &interrupt, &mut progress);
     drop(progress);
     let (results, logs) = with_logs(&world, examined)?;
@@ -325,17 +333,27 @@ fn execute(exec: &ExecArgs) -> anyhow::Result<ExitCode> {
         .chain([("underlay".to_owned(), layout.underlay_netns())])
         .collect();
     // Policies know a pod by the name in its manifest.
-    let of_manifest = state.pods.iter().find(|pod| {
-        let mut identity = pod.identity.iter();
-        identity.any(|one| one.name == exec.place || one.to_string() == exec.place)
-    });
+    let identities = state
+        .pods
+        .iter()
+        .filter_map(|pod| Some((&pod.name, pod.identity.as_ref()?)));
     let is_own = places.iter().any(|(name, _)| *name == exec.place);
-    let place = of_manifest
-        .filter(|_| !is_own)
-        .map_or(&exec.place, |pod| &pod.name);
+    let of_manifest = identities
+        .clone()
+        .filter(|(_, one)| !is_own && (one.name == exec.place || one.to_string() == exec.place));
+    let place = match Vec::from_iter(of_manifest)[..] {
+        [] => &exec.place,
+        [(name, _)] => name,
+        [(_, first), (_, second), ..] => bail!(
+            "several pods are named {:?}: add the namespace, as in {first} or {second}",
+            exec.place
+        ),
+    };
     let named = |name: &String, netns: &String| [name, netns].contains(&place);
     let Some((_, netns)) = places.iter().find(|(name, netns)| named(name, netns)) else {
-        let names: Vec<_> = places.iter().map(|(name, _)| name.as_str()).collect();
+        let mut names: Vec<_> = places.iter().map(|(name, _)| name.clone()).collect();
+        let of_manifests = identities.filter(|(name, one)| one.name != **name);
+        names.extend(of_manifests.map(|(_, one)| one.to_string()));
         bail!(
             "the lab has no pod or node {:?}; it has {}",
             exec.place,

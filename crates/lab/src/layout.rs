@@ -61,6 +61,11 @@ impl Layout {
         dir_of(&self.name)
     }
 
+    /// The directory from which all routers read policies.
+    pub(super) fn policies(&self) -> PathBuf {
+        self.dir().join("policies")
+    }
+
     /// The file with the routers' password.
     pub fn password(&self) -> PathBuf {
         self.dir().join("password")

@@ -20,6 +20,7 @@ use super::progress::Progress;
 use super::table::{Align, Table};
 use super::world::{Pod, World};
 
+pub(super) mod edits;
 mod examples;
 mod files;
 #[cfg(test)]
@@ -144,7 +145,7 @@ impl PolicyFile {
         let (mut pods, policies) = (workloads::pods(manifests)?, Policies::of(manifests));
         let mut namespaces = Namespaces::of(manifests);
         let has_servers = pods.iter().any(|pod| !pod.ports.is_empty());
-        let mut notes = workloads::notes(manifests);
+        let (mut notes, given) = (workloads::notes(manifests), pods.len());
         if pods.is_empty() && policies.are_meant_for(NAMESPACE) {
             notes.extend(policies.without_pods(|subject| namespaces.is_inside(subject, NAMESPACE)));
         } else {
@@ -156,9 +157,9 @@ impl PolicyFile {
                 }),
             );
         }
-        for pod in pods.iter_mut().filter(|pod| pod.ports.is_empty()) {
-            if !has_servers || policies.may_decide(pod, &namespaces) {
-                policies.add_ports(pod);
+        for (index, pod) in pods.iter_mut().enumerate() {
+            if pod.ports.is_empty() && (!has_servers || policies.may_decide(pod, &namespaces)) {
+                policies.add_ports(pod, index >= given);
             }
         }
         let generated = namespaces
@@ -173,7 +174,7 @@ impl PolicyFile {
 
     /// Writes the files where routers read them. Those skip what is no policy or namespace.
     pub(super) fn write(&self, layout: &Layout) -> anyhow::Result<()> {
-        let directory = layout.dir().join("policies");
+        let directory = layout.policies();
         fs::create_dir_all(&directory)?;
         // The files may have Secrets.
         fs::set_permissions(&directory, fs::Permissions::from_mode(0o700))?;
@@ -298,6 +299,7 @@ pub(super) fn examine(world: &World, progress: &mut Progress) -> anyhow::Result<
                 port: service.port.to_string(),
             })?;
             let decisions = [&answer.egress, &answer.ingress].into_iter().flatten();
+            let no_policy = decisions.clone().all(|decision| decision.no_policy);
             let deciding = decisions
                 .clone()
                 .find(|decision| !decision.allowed)
@@ -313,7 +315,7 @@ pub(super) fn examine(world: &World, progress: &mut Progress) -> anyhow::Result<
                 arrived: reached || arrived.contains(&attempt),
                 reason: deciding.map_or_else(String::new, |decision| decision.reason.clone()),
                 allowed: answer.allowed,
-                no_policy: deciding.is_some_and(|decision| decision.no_policy),
+                no_policy,
             });
         }
     }

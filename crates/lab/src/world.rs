@@ -451,9 +451,7 @@ impl World {
             command.arg("--peer").arg(address.to_string());
         }
         if options.policies.is_some() {
-            command
-                .arg("--policies")
-                .arg(options.layout.dir().join("policies"));
+            command.arg("--policies").arg(options.layout.policies());
         }
         if options.encrypted {
             command

@@ -422,6 +422,44 @@ fn policies_are_tried_with_the_manifests_of_a_tutorial() {
     turn.assert_nothing_left();
 }
 
+/// The two pods have one name, and an egress rule alone decides the only connection.
+#[test]
+#[ignore = "needs namespaces: .ci/run"]
+fn an_egress_policy_is_tried_across_namespaces() {
+    let turn = Turn::take();
+    let manifests = "
+{kind: Pod, metadata: {name: app, namespace: a, labels: {role: web}}}
+---
+{kind: Pod, metadata: {name: app, namespace: b}, spec: {containers: [{ports: [{containerPort: 80}]}]}}
+---
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata: {name: all, namespace: a}
+spec: {podSelector: {}, policyTypes: [Egress], egress: [{ports: [{port: 80}]}]}";
+    let file = tempfile::NamedTempFile::new().unwrap();
+    fs::write(&file, manifests).unwrap();
+    let file = file.path().to_str().unwrap();
+
+    let up = weft(&["lab", "up", "--nodes", "2", "--policy", file]);
+    let page = text(&up.stdout);
+    assert!(
+        page.contains("OK: the kernel did"),
+        "{}\n{page}",
+        text(&up.stderr)
+    );
+    for place in ["app", "ap"] {
+        let said = text(&weft(&["lab", "exec", place, "--", "true"]).stderr);
+        assert!(said.contains("a/app") && said.contains("b/app"), "{said}");
+    }
+    assert!(
+        weft(&["lab", "exec", "b/app", "--", "true"])
+            .status
+            .success()
+    );
+    assert!(weft(&["lab", "down"]).status.success());
+    turn.assert_nothing_left();
+}
+
 /// Each pod gives the name `http` to another port. A rule with this name opens the receiver's.
 #[test]
 #[ignore = "needs namespaces: .ci/run"]

@@ -80,8 +80,9 @@ impl Policies {
         idle.map(|(_, name)| note(name)).collect()
     }
 
-    /// Lets a pod serve the default port, and a port for each one in the rules.
-    pub(super) fn add_ports(&self, pod: &mut Identity) {
+    /// Lets a pod serve the default port, and a port for each one in the rules. Only an example gets
+    /// named ports: a name that a workload does not declare opens nothing.
+    pub(super) fn add_ports(&self, pod: &mut Identity, is_example: bool) {
         let ports = BTreeSet::from_iter(self.rules.iter().flat_map(|rule| &rule.ports));
         pod.serve(None, Protocol::Tcp, DEFAULT_PORT);
         let mut numbers = FIRST_NAMED_PORT..=u16::MAX;
@@ -89,6 +90,7 @@ impl Policies {
             match port {
                 Port::All(protocol) => pod.serve(None, *protocol, DEFAULT_PORT),
                 Port::Range(protocol, first, _) => pod.serve(None, *protocol, *first),
+                Port::Named(..) if !is_example => {}
                 Port::Named(name, protocol) => {
                     let number = numbers.next().unwrap_or(u16::MAX);
                     pod.serve(Some(name), protocol.unwrap_or(Protocol::Tcp), number);
@@ -115,7 +117,7 @@ impl Policies {
         let selectors = subjects.map(|(subject, _)| subject).chain(peers);
         for selector in selectors.take(MAX_IDENTITIES) {
             if !pods.iter().any(|pod| namespaces.selects(selector, pod)) {
-                let namespace = namespaces.example(&selector.namespaces);
+                let namespace = namespaces.example(&selector.namespaces, pods);
                 add(pods, namespace, example(&selector.pods));
             }
         }
@@ -186,8 +188,9 @@ impl Namespaces {
         }
     }
 
-    /// One of these namespaces. Adds it if there is none.
-    fn example(&mut self, wanted: &policy::Namespaces) -> String {
+    /// One of these namespaces. Adds it if there is none. It never labels one that has a manifest
+    /// or pods, because a cluster would lack these labels.
+    fn example(&mut self, wanted: &policy::Namespaces, pods: &[Identity]) -> String {
         let selector = match wanted {
             policy::Namespaces::Named(name) => return name.clone(),
             policy::Namespaces::Labelled(selector) => selector,
@@ -197,10 +200,12 @@ impl Namespaces {
             return name.clone();
         }
         let mut labels = example(selector);
-        let unused = || unused_name(&name(&labels), |name| self.labels.contains_key(name));
+        let is_used = |name: &str| {
+            self.labels.contains_key(name) || pods.iter().any(|pod| pod.namespace == name)
+        };
+        let unused = || unused_name(&name(&labels), is_used);
         let name = labels.get(NAMESPACE_NAME).cloned().unwrap_or_else(unused);
-        // The user's own manifest counts, even if the selector misses it.
-        if !self.labels.contains_key(&name) {
+        if !is_used(&name) {
             labels.insert(NAMESPACE_NAME.to_owned(), name.clone());
             let metadata = json!({ "name": name, "labels": labels });
             let manifest = json!({ "apiVersion": "v1", "kind": "Namespace", "metadata": metadata });

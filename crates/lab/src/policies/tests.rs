@@ -140,6 +140,29 @@ fn any_pod_is_a_server_if_a_policy_limits_egress() {
     }
 }
 
+#[test]
+fn a_workload_gets_no_label_or_port_name_that_a_cluster_would_lack() {
+    let db = workload("Deployment", "db", "").replace("{containerPort: 1}", "");
+    for labels in [
+        "name: default",
+        "team: default",
+        "default: 'true'",
+        "team: a, kubernetes.io/metadata.name: default",
+    ] {
+        let policy = format!(
+            "{{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {{name: a}}, spec: \
+             {{podSelector: {{}}, ingress: [{{ports: [{{port: sql}}], \
+             from: [{{namespaceSelector: {{matchLabels: {{{labels}}}}}}}]}}]}}}}"
+        );
+        let text = db.clone() + &policy;
+        assert_eq!(pods(&text), ["default/db tcp/80"], "{labels}");
+        let generated = read(&text).unwrap().files.remove(GENERATED);
+        for namespace in policy::documents(&generated.unwrap_or_default()).unwrap() {
+            assert_ne!(namespace["metadata"]["name"], "default", "{labels}");
+        }
+    }
+}
+
 /// As in Kubernetes' task "Declare Network Policy", whose client has no manifest.
 #[test]
 fn a_lone_workload_gets_clients_that_are_allowed_and_denied() {
