@@ -181,7 +181,9 @@ impl Network {
             _ => String::new(),
         };
         let cluster = match self.service.is_some_and(|address| range.contains(&address)) {
-            true => ". If kube-proxy has a clusterCIDR, use that one: see docs/platforms.md",
+            true => {
+                ". If kube-proxy has a clusterCIDR, use that one: see docs/install.md#kube-proxy"
+            }
             false if self.service.is_some() => ". kube-proxy's clusterCIDR has to match it",
             false => "",
         };

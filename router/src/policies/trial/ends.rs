@@ -154,7 +154,7 @@ impl<'a> End<'a> {
         });
         let other = other.map(|members| {
             let (from, to) = names(&|name: &str| match is_mixed {
-                true => format!("{name}, except its own node"),
+                true => format!("{name} (except its own node)"),
                 false => name.to_owned(),
             });
             Pair { members, from, to }

@@ -187,7 +187,7 @@ fn means(cluster: &Cluster, text: &str, address: IpAddr, other: IpAddr) -> bool 
         if let Some(text) = text.strip_suffix(", if it is its own node") {
             return is_own && means(cluster, text, address, other);
         }
-        let (text, except_own) = match text.strip_suffix(", except its own node") {
+        let (text, except_own) = match text.strip_suffix(" (except its own node)") {
             Some(text) => (text, true),
             None => (text, false),
         };
@@ -295,7 +295,7 @@ fn replicas_are_one_line() {
         changes,
         [
             (web, web),
-            ("all nodes, except its own node", web),
+            ("all nodes (except its own node)", web),
             ("the outside", web)
         ]
     );
