@@ -275,7 +275,9 @@ impl Results {
             true => serde_json::to_string_pretty(matrix)? + "\n",
             false => policies::render(matrix),
         })?;
-        eprint!("{logs}");
+        if !logs.is_empty() {
+            eprintln!("{logs}");
+        }
         Ok(if matrix.ok {
             ExitCode::SUCCESS
         } else {

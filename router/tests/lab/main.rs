@@ -587,6 +587,19 @@ fn dead_router_is_reported_with_its_log() {
 
 #[test]
 #[ignore = "needs namespaces: .ci/test"]
+fn pipe_without_manifests_is_refused() {
+    let turn = Turn::take();
+    let output = weft(&["lab", "--policy", "-"]);
+    let said = text(&output.stderr);
+    assert!(
+        !output.status.success() && said.contains("standard input has no manifests"),
+        "{said}"
+    );
+    turn.assert_nothing_left();
+}
+
+#[test]
+#[ignore = "needs namespaces: .ci/test"]
 fn endless_policy_file_is_refused() {
     let turn = Turn::take();
     let said = text(&weft(&["lab", "--policy", "/dev/zero"]).stderr);

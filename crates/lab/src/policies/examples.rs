@@ -114,6 +114,8 @@ impl Policies {
             Peer::Pods(selector) => Some(selector),
             _ => None,
         });
+        // To show a denial, it takes a server, a stranger, and a client if the rules name one.
+        let roles = 2 + usize::from(peers.clone().next().is_some());
         let selectors = subjects.map(|(subject, _)| subject).chain(peers);
         for selector in selectors.take(MAX_IDENTITIES) {
             if !pods.iter().any(|pod| namespaces.selects(selector, pod)) {
@@ -124,8 +126,8 @@ impl Policies {
         let Some(first) = pods.first().cloned() else {
             return;
         };
-        // Workloads with different labels are strangers to each other, and need no more.
-        if pods.len() > given || pods.iter().all(|pod| pod.labels == first.labels) {
+        let kinds = BTreeSet::from_iter(pods.iter().map(|pod| &pod.labels)).len();
+        if pods.len() > given || kinds < roles {
             add(pods, first.namespace, Labels::new());
             add(pods, STRANGER.to_owned(), Labels::new());
         }

@@ -8,29 +8,51 @@ use anyhow::{Context, ensure};
 use policy::MAX_TEXT;
 use serde_json::Value;
 
-/// The files that an argument stands for. Of a directory, these are its manifests.
+/// The file that `-` stands for.
+const STDIN: &str = "/dev/stdin";
+/// Most files and folders below a directory.
+const MAX_ENTRIES: usize = 10_000;
+
+/// The files that an argument stands for. Of a directory, these are all manifests below it, except
+/// in hidden folders.
 pub(super) fn expand(path: &Path) -> anyhow::Result<Vec<PathBuf>> {
     if path == Path::new("-") {
-        return Ok(vec!["/dev/stdin".into()]);
+        return Ok(vec![STDIN.into()]);
     }
     if !path.is_dir() {
         return Ok(vec![path.to_owned()]);
     }
     let shown = path.display();
-    let mut files: Vec<_> = fs::read_dir(path)
-        .and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect())
-        .with_context(|| format!("cannot read {shown}"))?;
-    files.retain(|file| {
-        let end = file.extension().unwrap_or_default();
-        let mut ends = ["yaml", "yml", "json"].into_iter();
-        ends.any(|known| end.eq_ignore_ascii_case(known))
-    });
+    let (mut files, mut folders, mut entries) = (Vec::new(), vec![path.to_owned()], 0);
+    while let Some(folder) = folders.pop() {
+        let unreadable = || format!("cannot read {}", folder.display());
+        for entry in fs::read_dir(&folder).with_context(unreadable)? {
+            let entry = entry.with_context(unreadable)?;
+            entries += 1;
+            ensure!(
+                entries <= MAX_ENTRIES,
+                "{shown} has more than {MAX_ENTRIES} files: name the manifests or their folder"
+            );
+            let path = entry.path();
+            if !path.is_dir() {
+                files.extend(is_manifest(&path).then_some(path));
+            } else if !entry.file_name().as_encoded_bytes().starts_with(b".") {
+                folders.push(path);
+            }
+        }
+    }
     ensure!(
         !files.is_empty(),
         "{shown} has no .yaml, .yml or .json file"
     );
     files.sort();
     Ok(files)
+}
+
+fn is_manifest(file: &Path) -> bool {
+    let end = file.extension().unwrap_or_default();
+    let mut ends = ["yaml", "yml", "json"].into_iter();
+    ends.any(|known| end.eq_ignore_ascii_case(known))
 }
 
 /// The text of a file, and its manifests.
@@ -48,6 +70,10 @@ pub(super) fn read(path: &Path) -> anyhow::Result<(String, Vec<Value>)> {
         true => format!("{shown} is not valid YAML; if it is a template, render it first"),
         false => format!("{shown} is not valid YAML"),
     })?;
+    ensure!(
+        path != Path::new(STDIN) || !manifests.is_empty(),
+        "standard input has no manifests: check the command before the pipe"
+    );
     // Routers refuse an empty file.
     let text = if text.is_empty() {
         "#\n".to_owned()

@@ -195,6 +195,40 @@ fn a_lone_workload_gets_clients_that_are_allowed_and_denied() {
 }
 
 #[test]
+fn a_server_and_its_only_client_get_strangers() {
+    let policy = "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: a}, spec: \
+                  {podSelector: {matchLabels: {app: db}}, \
+                  ingress: [{from: [{podSelector: {matchLabels: {app: web}}}]}]}}";
+    for (names, strangers) in [(&["db", "web"][..], 2), (&["db", "web", "cron"], 0)] {
+        let workloads = names.iter().map(|name| workload("Deployment", name, ""));
+        let file = read(&(String::from_iter(workloads) + policy)).unwrap();
+        assert_eq!(file.pods.len(), names.len() + strangers, "{names:?}");
+    }
+}
+
+#[test]
+fn a_directory_stands_for_the_manifests_below_it() {
+    let root = tempfile::tempdir().unwrap();
+    for (file, name) in [
+        ("app.yaml", "a"),
+        ("more/app.YML", "b"),
+        ("more/still/app.json", "c"),
+        ("more/app.txt", "d"),
+        (".github/app.yaml", "e"),
+    ] {
+        let file = root.path().join(file);
+        fs::create_dir_all(file.parent().unwrap()).unwrap();
+        fs::write(file, workload("Job", name, "")).unwrap();
+    }
+    let file = PolicyFile::read(&[root.path()]).unwrap();
+    assert_eq!(
+        Vec::from_iter(file.pods.iter().map(|pod| &pod.name)),
+        ["a", "b", "c"]
+    );
+    assert_eq!(file.files.len(), 3);
+}
+
+#[test]
 fn no_protected_pod_stands_in_for_one_with_the_host_network() {
     let text = "{kind: Pod, metadata: {name: a}, spec: {hostNetwork: true}}\n---\n\
                 {apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: a}, \
