@@ -92,10 +92,10 @@ fn outer_interfaces_wake_others_and_ports_do_not() {
     on_machine("monitor", &[], async |mut machine| {
         for (change, wakes) in [
             ("ip address add 192.0.2.2/24 dev eth0", true),
-            // The kernel announces it later, under the lock that the last command takes.
+            // A worker of the kernel announces it later, and then adds its local route.
             (
                 "ip address add fd00::1/64 dev eth0 nodad
-                while ip address show tentative | grep -q inet6; do :; done; ip link set lo up",
+                until ip -6 route show table local | grep -q 'fd00::1 '; do :; done",
                 true,
             ),
             ("ip link set eth0 mtu 1400", true),
