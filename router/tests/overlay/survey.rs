@@ -77,46 +77,53 @@ fn traffic_of_known_size_is_found() {
         .map(|(pod, number)| port::tcp(&pod.netns, (v4(pod), number)).unwrap());
     let syslog = at(v4(three), 514);
     let _receiver = port::udp(&three.netns, syslog).unwrap();
-    let measure = || {
+    let service = at(Ipv4Addr::new(10, 96, 0, 10), 80);
+    let sender = port::udp(&two.netns, at(Ipv4Addr::UNSPECIFIED, 0)).unwrap();
+    let send_to = |port| match port {
+        5201 => send(&one.netns, &direct, at(v4(two), 5201), 20 * MB),
+        8080 => send(&one.netns, &backend, service, 20 * MB),
+        80 => (0..100).for_each(|_| send(&three.netns, &web, at(v4(two), 80), 1)),
+        _ => {
+            for _ in 0..10_000 {
+                sender.send_to(&[7; 100], syslog).unwrap();
+            }
+        }
+    };
+    let bytes: fn(&Flow) -> f64 = |flow| flow.sent as f64;
+    // The port, the two nodes, the rate and its sum. The headers of IPv4 and UDP are counted, too.
+    let mut missing = vec![
+        (5201, [1_usize, 2], bytes, 20.0 * MB as f64),
+        (8080, [1, 3], bytes, 20.0 * MB as f64),
+        (80, [3, 2], |flow| flow.opened, 100.0),
+        (514, [2, 3], bytes, 10_000.0 * 128.0),
+    ];
+    // Rates cover the time between two readings. On a slow machine, a node reads in the middle of
+    // the traffic, or answers before its reading has ended. Only that flow is then sent again,
+    // because all four together may never fit between two readings.
+    let (mut found, mut sent_to) = (Survey::default(), Vec::new());
+    eventually("each flow is whole in one reading", || {
         // From now on, the nodes measure.
         survey(&world.nodes[1], by_pod());
-        send(&one.netns, &direct, at(v4(two), 5201), 20 * MB);
-        let service = at(Ipv4Addr::new(10, 96, 0, 10), 80);
-        send(&one.netns, &backend, service, 20 * MB);
-        for _ in 0..100 {
-            send(&three.netns, &web, at(v4(two), 80), 1);
-        }
-        let sender = port::udp(&two.netns, at(Ipv4Addr::UNSPECIFIED, 0)).unwrap();
-        for _ in 0..10_000 {
-            sender.send_to(&[7; 100], syslog).unwrap();
+        for &(port, ..) in &missing {
+            send_to(port);
+            sent_to.push(port);
         }
         // Now all nodes read again, and find everything since the last question.
         thread::sleep(BETWEEN_READINGS);
-        survey(&world.nodes[1], by_pod())
-    };
-    // Rates cover the time between two readings. On a slow machine, a node reads in the middle of
-    // the traffic, or answers before its reading has ended.
-    let (mut found, mut rounds) = (Survey::default(), 0.0);
-    eventually("one reading has all the traffic", || {
-        (found, rounds) = (measure(), rounds + 1.0);
+        found = survey(&world.nodes[1], by_pod());
         println!("{:?}", found.flows);
-        let has = |port, [from, to]: [usize; 2], rate: fn(&Flow) -> f64, expected| {
+        missing.retain(|&(port, [from, to], rate, expected)| {
             let row = found.flows.rows.iter().find(|row| row.port == port);
             // Each node has measured for a time of its own.
             let report = found.reports.get(from - 1);
             let secs = report.and_then(|report| report.flows.measured_secs);
             let ends = [from, to].map(|number| format!("lab/node{number}-pod1"));
-            row.zip(secs).is_some_and(|(row, secs)| {
+            !row.zip(secs).is_some_and(|(row, secs)| {
                 [&row.from.name, &row.to.name] == ends.each_ref()
                     && is_about(rate(row), secs, expected)
             })
-        };
-        let bytes = |flow: &Flow| flow.sent as f64;
-        // The headers of IPv4 and UDP are counted, too.
-        has(514, [2, 3], bytes, 10_000.0 * 128.0)
-            && has(5201, [1, 2], bytes, 20.0 * MB as f64)
-            && has(8080, [1, 3], bytes, 20.0 * MB as f64)
-            && has(80, [3, 2], |flow| flow.opened, 100.0)
+        });
+        missing.is_empty()
     });
     // The page shows these rows.
     let seen = Seen {
@@ -142,7 +149,8 @@ fn traffic_of_known_size_is_found() {
         let line = lines.find(|line| line.contains(to) && line.contains("\"tx\""));
         line.unwrap().rsplit(' ').next().unwrap().parse().unwrap()
     };
-    for to in ["node2", "node3"] {
+    for (to, port) in [("node2", 5201), ("node3", 8080)] {
+        let rounds = sent_to.iter().filter(|sent| **sent == port).count() as f64;
         eventually("the kernel's counters are read", || {
             is_about(sent(&world.nodes[0], to), 1.0, rounds * 20.0 * MB as f64)
         });
