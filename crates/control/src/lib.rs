@@ -85,7 +85,7 @@ pub use members::{Member, Members, MembersRequest};
 pub use migration::{MigrationStage, MigrationStatus};
 pub use mute::Mute;
 pub use network::{Network, ParseNetworkError};
-pub use padded::{padded_network, padded_networks};
+pub use padded::{address_or_network, padded_network, padded_networks};
 pub use policy::{
     AllowingRule, DenialCount, DeniedConnection, DeniedConnections, JudgedConnection, PORT_LABEL,
     PolicyAnswer, PolicyChange, PolicyDecision, PolicyEnd, PolicyQuestion, PolicyTrial,

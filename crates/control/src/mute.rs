@@ -1,12 +1,11 @@
 //! An entry of the setting `mute`, or of the label `weft/mute`.
 
 use std::fmt;
-use std::net::IpAddr;
 use std::str::FromStr;
 
 use ipnet::IpNet;
 
-use crate::{FailedEnd, FailedFlow};
+use crate::{FailedEnd, FailedFlow, address_or_network};
 
 /// Names a client or a server, and optionally the server's port.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -23,11 +22,9 @@ impl FromStr for Mute {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let network = |text: &str| {
-            let address = text.parse::<IpAddr>().map(IpNet::from);
-            address.ok().or_else(|| crate::padded_network(text))
-        };
-        let with_port = text.rsplit_once(':').filter(|_| network(text).is_none());
+        let with_port = text
+            .rsplit_once(':')
+            .filter(|_| address_or_network(text).is_none());
         let protocol = ["tcp", "udp", "sctp"].into_iter().find(|protocol| {
             with_port.is_some_and(|(_, port)| {
                 port.split_once('/').is_some_and(|(_, it)| it == *protocol)
@@ -47,7 +44,7 @@ impl FromStr for Mute {
         // Digits and dots alone are a mistyped address.
         let is_name =
             name.splitn(2, '/').all(is_word) && name.contains(|c: char| c.is_ascii_alphabetic());
-        if port == Some(0) || !is_name && network(name).is_none() {
+        if port == Some(0) || !is_name && address_or_network(name).is_none() {
             return Err(
                 "name a pod, workload, namespace, node, Service, address or CIDR, with an optional \
                  port from 1 to 65535, such as shop/db:5432 or 203.0.113.0/24",
@@ -56,7 +53,7 @@ impl FromStr for Mute {
         Ok(Self {
             text: text.to_owned(),
             name: name.to_owned(),
-            network: network(name),
+            network: address_or_network(name),
             port,
             protocol: protocol.map(str::to_owned),
         })

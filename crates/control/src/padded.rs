@@ -1,5 +1,7 @@
 //! Networks that people have typed. `ipnet` refuses octets with leading zeros.
 
+use std::net::IpAddr;
+
 use ipnet::IpNet;
 use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize as _, Deserializer};
@@ -8,6 +10,12 @@ use serde_json::Value;
 /// Reads a network in CIDR form, whose octets may have leading zeros.
 pub fn padded_network(text: &str) -> Option<IpNet> {
     pasted::unpadded(text).parse().ok()
+}
+
+/// Reads a [network](padded_network), or an address as a network of its own.
+pub fn address_or_network(text: &str) -> Option<IpNet> {
+    let address = text.parse::<IpAddr>().map(IpNet::from);
+    address.ok().or_else(|| padded_network(text))
 }
 
 /// For `deserialize_with`: reads a network, or a list of them, whose octets may have leading zeros.

@@ -165,8 +165,7 @@ impl Plan {
         let Some(fixed) = self.fixed else {
             return Err(annotation.invalid("the range is too small for fixed addresses"));
         };
-        let address = item.parse::<IpAddr>().map(IpNet::from);
-        let Some(network) = address.ok().or_else(|| control::padded_network(item)) else {
+        let Some(network) = control::address_or_network(item) else {
             if let Some((at, odd)) =
                 pasted::odd(annotation.value).find(|(_, odd)| item.contains(odd.0))
             {

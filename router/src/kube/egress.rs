@@ -71,8 +71,7 @@ fn address(text: &str) -> Result<IpAddr, String> {
 }
 
 fn network(text: &str) -> Result<IpNet, String> {
-    let address = text.parse::<IpAddr>().map(IpNet::from);
-    match address.ok().or_else(|| control::padded_network(text)) {
+    match control::address_or_network(text) {
         Some(network) if network == network.trunc() => Ok(network),
         Some(network) => Err(format!("write {} or {}", network.trunc(), network.addr())),
         None => Err("list networks, as in 198.51.100.0/24,203.0.113.7".to_owned()),
