@@ -334,7 +334,8 @@ fn write_details(out: &mut String, status: &Status, now: u64) -> fmt::Result {
         status.macs.len() - local
     )?;
     if let Some(policies) = node.policies {
-        writeln!(out, "policies   {policies} network policies enforced")?;
+        let noun = if policies == 1 { "policy" } else { "policies" };
+        writeln!(out, "policies   {policies} network {noun} enforced")?;
     }
     if let Some(tracked) = status.tracked {
         let TrackedConnections { used, limit } = tracked;
