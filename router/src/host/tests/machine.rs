@@ -95,7 +95,7 @@ fn outer_interfaces_wake_others_and_ports_do_not() {
             // A worker of the kernel announces it later, and then adds its local route.
             (
                 "ip address add fd00::1/64 dev eth0 nodad
-                until ip -6 route show table local | grep -q 'fd00::1 '; do :; done",
+                timeout 60 sh -c 'until ip -6 route show table local | grep -qw fd00::1; do :; done'",
                 true,
             ),
             ("ip link set eth0 mtu 1400", true),
