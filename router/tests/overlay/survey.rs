@@ -79,15 +79,27 @@ fn traffic_of_known_size_is_found() {
     let _receiver = port::udp(&three.netns, syslog).unwrap();
     let service = at(Ipv4Addr::new(10, 96, 0, 10), 80);
     let sender = port::udp(&two.netns, at(Ipv4Addr::UNSPECIFIED, 0)).unwrap();
-    let send_to = |port| match port {
-        5201 => send(&one.netns, &direct, at(v4(two), 5201), 20 * MB),
-        8080 => send(&one.netns, &backend, service, 20 * MB),
-        80 => (0..100).for_each(|_| send(&three.netns, &web, at(v4(two), 80), 1)),
+    let send_to = |port, percent: usize| match port {
+        5201 => send(&one.netns, &direct, at(v4(two), 5201), MB * percent / 5),
+        8080 => send(&one.netns, &backend, service, MB * percent / 5),
+        80 => (0..percent).for_each(|_| send(&three.netns, &web, at(v4(two), 80), 1)),
         _ => {
-            for _ in 0..10_000 {
+            for _ in 0..100 * percent {
                 sender.send_to(&[7; 100], syslog).unwrap();
             }
         }
+    };
+    let measure = |ports: &[u16], percent| {
+        // From now on, the nodes measure.
+        survey(&world.nodes[1], by_pod());
+        for &port in ports {
+            send_to(port, percent);
+        }
+        // Now all nodes read again, and find everything since the last question.
+        thread::sleep(BETWEEN_READINGS);
+        let found = survey(&world.nodes[1], by_pod());
+        println!("{:?}", found.flows);
+        found
     };
     let bytes: fn(&Flow) -> f64 = |flow| flow.sent as f64;
     // The port, the two nodes, the rate and its sum. The headers of IPv4 and UDP are counted, too.
@@ -100,18 +112,11 @@ fn traffic_of_known_size_is_found() {
     // Rates cover the time between two readings. On a slow machine, a node reads in the middle of
     // the traffic, or answers before its reading has ended. Only that flow is then sent again,
     // because all four together may never fit between two readings.
-    let (mut found, mut sent_to) = (Survey::default(), Vec::new());
+    let mut sent_to = Vec::new();
     eventually("each flow is whole in one reading", || {
-        // From now on, the nodes measure.
-        survey(&world.nodes[1], by_pod());
-        for &(port, ..) in &missing {
-            send_to(port);
-            sent_to.push(port);
-        }
-        // Now all nodes read again, and find everything since the last question.
-        thread::sleep(BETWEEN_READINGS);
-        found = survey(&world.nodes[1], by_pod());
-        println!("{:?}", found.flows);
+        let ports = Vec::from_iter(missing.iter().map(|&(port, ..)| port));
+        let found = measure(&ports, 100);
+        sent_to.extend(ports);
         missing.retain(|&(port, [from, to], rate, expected)| {
             let row = found.flows.rows.iter().find(|row| row.port == port);
             // Each node has measured for a time of its own.
@@ -124,6 +129,26 @@ fn traffic_of_known_size_is_found() {
             })
         });
         missing.is_empty()
+    });
+    let sent = |from: &Node, to: &str| {
+        let (_, metrics) = get(&from.netns, METRICS, "/metrics").unwrap();
+        let mut lines = metrics
+            .lines()
+            .filter(|line| line.starts_with("weft_link_bytes_total"));
+        let line = lines.find(|line| line.contains(to) && line.contains("\"tx\""));
+        line.unwrap().rsplit(' ').next().unwrap().parse().unwrap()
+    };
+    for (to, port) in [("node2", 5201), ("node3", 8080)] {
+        let rounds = sent_to.iter().filter(|sent| **sent == port).count() as f64;
+        eventually("the kernel's counters are read", || {
+            is_about(sent(&world.nodes[0], to), 1.0, rounds * 20.0 * MB as f64)
+        });
+    }
+    let (mut found, ports) = (Survey::default(), [80, 514, 5201, 8080]);
+    eventually("one reading has all four flows", || {
+        found = measure(&ports, 1);
+        let has = |port: &u16| found.flows.rows.iter().any(|row| row.port == *port);
+        ports.iter().all(has)
     });
     // The page shows these rows.
     let seen = Seen {
@@ -141,20 +166,6 @@ fn traffic_of_known_size_is_found() {
         None,
     );
     assert_eq!(page.view.flows.rows, found.flows.rows);
-    let sent = |from: &Node, to: &str| {
-        let (_, metrics) = get(&from.netns, METRICS, "/metrics").unwrap();
-        let mut lines = metrics
-            .lines()
-            .filter(|line| line.starts_with("weft_link_bytes_total"));
-        let line = lines.find(|line| line.contains(to) && line.contains("\"tx\""));
-        line.unwrap().rsplit(' ').next().unwrap().parse().unwrap()
-    };
-    for (to, port) in [("node2", 5201), ("node3", 8080)] {
-        let rounds = sent_to.iter().filter(|sent| **sent == port).count() as f64;
-        eventually("the kernel's counters are read", || {
-            is_about(sent(&world.nodes[0], to), 1.0, rounds * 20.0 * MB as f64)
-        });
-    }
 }
 
 #[test]
