@@ -55,6 +55,7 @@ mod network;
 mod padded;
 pub mod pending;
 mod policy;
+pub mod policy_files;
 mod problems;
 mod ranges;
 mod remove;
@@ -102,7 +103,8 @@ pub use status::{
     AllocationStatus, BRIDGE_HOLDER, BlockedRange, Condition, DOCKER_HOLDER, ForeignAddress,
     IpamPeer, IpamStatus, KernelPathStatus, MacStatus, NameStatus, NodeStatus, NotReady,
     OverlayStatus, OwnedRange, PathCause, PathStatus, PeerKind, PeerState, PeerStatus, PodStatus,
-    SessionStatus, ShortcutState, ShortcutStatus, Status, SteadyLoss, is_of_router,
+    PolicyFilesStatus, SessionStatus, ShortcutState, ShortcutStatus, Status, SteadyLoss,
+    is_of_router,
 };
 pub use survey::{
     ClusterView, DropRate, DropText, EndKind, Flow, FlowEnd, FlowQuery, FlowVerdict, Flows,

@@ -163,6 +163,9 @@ pub struct NodeStatus {
     /// Number of network policies that this node enforces; `None` if network policies are off.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub policies: Option<u64>,
+    /// The directory of `--policies`, once it has been read.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub policy_files: Option<PolicyFilesStatus>,
     /// The longest recent delay of the router in milliseconds, if it is late again and again.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub late_ms: Option<u64>,
@@ -170,6 +173,15 @@ pub struct NodeStatus {
     pub socket: String,
     /// Directory for state that survives a restart.
     pub state_dir: String,
+}
+
+/// How far the router has followed its directory of policies.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PolicyFilesStatus {
+    /// The [version](crate::policy_files::version) of the files that it has read.
+    pub version: String,
+    /// Whether the kernel has the rules that follow from them.
+    pub enforced: bool,
 }
 
 /// The overlay on this node.

@@ -6,7 +6,6 @@ use std::io::{self, Write};
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::{Command, ExitCode};
-use std::time::SystemTime;
 
 use anyhow::{Context, anyhow, bail};
 use clap::{Subcommand, value_parser};
@@ -224,10 +223,7 @@ fn show_standing(show: &ShowArgs) -> anyhow::Result<ExitCode> {
     let mut progress = Progress::stderr();
     if world.has_policies() {
         progress.step("waiting for the routers to read the policies");
-        let directory = world.layout().policies();
-        let pending = policies::edits::pending(&directory, SystemTime::now());
-        interrupt
-            .sleep(pending.with_context(|| format!("cannot read {}", directory.display()))?)?;
+        policies::edits::wait(&world, &interrupt)?;
     }
     let examined = Results::of(&world, show, &interrupt, &mut progress);
     drop(progress);

@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
-use control::{ApiError, PodRef};
+use control::{ApiError, PodRef, PolicyFilesStatus};
 use hostnet::errors::ResultExt as _;
 use hostnet::nft::{Nft, NftError};
 use policy::Closed;
@@ -69,6 +69,8 @@ pub struct Enforcement {
     learner: Shared<Learner>,
     /// The result of [`Self::unknown_pods`], with the change that it follows from.
     unknown: Shared<(u64, Vec<PodRef>)>,
+    /// The version of the files that the policies are from.
+    files: Shared<Option<String>>,
     /// The last change that the kernel enforces.
     enforced: Shared<Option<u64>>,
     /// `None` without policies, and if the kernel has missed a change.
@@ -140,6 +142,7 @@ impl Enforcement {
             lookups: Shared::new(lookups),
             learner: Shared::new(learner),
             unknown: Shared::default(),
+            files: Shared::default(),
             enforced: Shared::default(),
             compiled: Shared::default(),
             closed: Shared::default(),
@@ -213,8 +216,25 @@ impl Enforcement {
     /// Whether `veth_filters` may have disabled a port. Without bridge tables, the
     /// enforcement stays incomplete while a policy applies to a pod.
     pub fn may_cut_off_pods(&self) -> bool {
+        self.is_on() && lacks_bridge_tables() && !self.is_up_to_date()
+    }
+
+    /// Whether the kernel enforces the last change.
+    fn is_up_to_date(&self) -> bool {
         let change = *self.changes().borrow();
-        self.is_on() && lacks_bridge_tables() && *self.enforced.lock() != Some(change)
+        *self.enforced.lock() == Some(change)
+    }
+
+    /// The policies have been [updated](Self::update) from this version of their files.
+    pub fn files_read(&self, version: String) {
+        *self.files.lock() = Some(version);
+    }
+
+    /// `None` if no files have been read.
+    pub fn files(&self) -> Option<PolicyFilesStatus> {
+        let version = self.files.lock().clone()?;
+        let enforced = self.is_up_to_date();
+        Some(PolicyFilesStatus { version, enforced })
     }
 
     /// Whether the kernel has refused the last rules.

@@ -4,11 +4,11 @@
 //! the copies that editors leave are ignored without a word.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File as Opened, Metadata};
+use std::fs::{File as Opened, Metadata};
 use std::io::{self, Read as _};
-use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
+use control::policy_files::{self, Role, Stamp};
 use serde_json::Value;
 use tokio::task::spawn_blocking;
 
@@ -20,30 +20,8 @@ use crate::policies::{Kind, Name, parse};
 
 /// Largest file in bytes.
 const MAX_FILE: u64 = 4 << 20;
-/// Most files and folders.
-const MAX_FILES: usize = 10_000;
 /// Most files with a condition of their own.
 const MAX_CONDITIONS: usize = 16;
-/// How the names of manifests end, in any case.
-const MANIFESTS: [&str; 3] = [".yaml", ".yml", ".json"];
-/// How the names of copies end that editors and package managers leave, or people who switch a
-/// policy off.
-const COPIES: [&str; 14] = [
-    "~",
-    ".bak",
-    ".backup",
-    ".disabled",
-    ".dpkg-dist",
-    ".dpkg-old",
-    ".off",
-    ".old",
-    ".orig",
-    ".rej",
-    ".rpmnew",
-    ".rpmsave",
-    ".swp",
-    ".tmp",
-];
 
 /// The directory.
 #[derive(Debug)]
@@ -57,9 +35,6 @@ pub struct PolicyFiles {
     /// The files with a condition.
     reported: BTreeSet<String>,
 }
-
-/// The inode, when it was changed, and the length.
-type Stamp = (u64, i64, i64, u64);
 
 /// A file.
 #[derive(Debug, Default)]
@@ -115,6 +90,9 @@ impl PolicyFiles {
             }
         };
         self.report(problems, conditions);
+        let files = self.files.iter();
+        let read = files.filter_map(|(path, file)| Some((path, file.read?)));
+        enforcement.files_read(policy_files::version(read));
         enforcement.advance(Progress::Meeting);
     }
 
@@ -194,91 +172,14 @@ fn gathered(
     (manifests, problems)
 }
 
-/// What the name of a file says about its content.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Role {
-    Manifests,
-    /// Another file. It has a problem if it has policies.
-    Other,
-    /// A copy, or a hidden file.
-    Ignored,
-}
-
-fn role(name: &str) -> Role {
-    let name = name.to_lowercase();
-    let ends = |with: &[&str]| with.iter().any(|end| name.ends_with(end));
-    // Emacs locks `.#a.yaml`, and macOS keeps attributes in `._a.yaml`.
-    let is_by_product = ["#", ".#", "._", "~$"]
-        .iter()
-        .any(|start| name.starts_with(start));
-    if is_by_product || ends(&COPIES) {
-        Role::Ignored
-    } else if ends(&MANIFESTS) {
-        Role::Manifests
-    } else if name.starts_with('.') {
-        Role::Ignored
-    } else {
-        Role::Other
-    }
-}
-
-/// The files of a directory and its folders, also behind links, with what is known of them.
-///
-/// Kubernetes mounts a ConfigMap as links to files in a hidden folder, which does not count.
-fn list(directory: &Path) -> io::Result<BTreeMap<PathBuf, (Role, Option<Metadata>)>> {
-    let mut files = BTreeMap::new();
-    let mut folders = vec![directory.to_owned()];
-    let mut visited = BTreeSet::new();
-    let mut count = 0;
-    while let Some(folder) = folders.pop() {
-        let failed = |error: io::Error| {
-            let message = format!("cannot read the directory {}: {error}", folder.display());
-            io::Error::new(error.kind(), message)
-        };
-        // Links can lead to a folder twice.
-        let data = fs::metadata(&folder).map_err(failed)?;
-        if !visited.insert((data.dev(), data.ino())) {
-            continue;
-        }
-        for entry in fs::read_dir(&folder).map_err(failed)? {
-            let entry = entry.map_err(failed)?;
-            count += 1;
-            if count > MAX_FILES {
-                let message = format!(
-                    "{} has more than {MAX_FILES} files: give the policies a directory of their own",
-                    directory.display()
-                );
-                return Err(io::Error::new(io::ErrorKind::FileTooLarge, message));
-            }
-            let (path, name) = (entry.path(), entry.file_name());
-            let name = name.to_string_lossy();
-            // That of the file behind a link. It may just have been deleted.
-            let data = fs::metadata(&path).ok();
-            match role(&name) {
-                _ if data.as_ref().is_some_and(Metadata::is_dir) => {
-                    if !name.starts_with('.') {
-                        folders.push(path);
-                    }
-                }
-                Role::Ignored => {}
-                role => drop(files.insert(path, (role, data))),
-            }
-        }
-    }
-    Ok(files)
-}
-
 /// Reads the files whose stamps have changed. Returns whether there were any.
 fn read_changed(directory: &Path, files: &mut BTreeMap<PathBuf, File>) -> io::Result<bool> {
-    let found = list(directory)?;
+    let found = policy_files::list(directory)?;
     let before = files.len();
     files.retain(|path, _| found.contains_key(path));
     let mut changed = files.len() < before;
     for (path, (role, data)) in found {
-        let stamp = data
-            .as_ref()
-            .map(|data| (data.ino(), data.ctime(), data.ctime_nsec(), data.len()));
-        let stamp = stamp.unwrap_or_default();
+        let stamp = Stamp::of(data.as_ref());
         let file = files.entry(path.clone()).or_default();
         let last = std::mem::replace(&mut file.seen, stamp);
         // A file that is still being written is read when it is complete.
@@ -341,6 +242,7 @@ fn read(path: &Path, data: Option<&Metadata>) -> Result<String, String> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
     use std::os::unix::fs::symlink;
 
     use proptest::collection::vec;
@@ -418,7 +320,7 @@ mod tests {
     }
 
     fn is_manifest(end: &str) -> bool {
-        MANIFESTS.contains(&end.to_lowercase().as_str())
+        [".yaml", ".yml", ".json"].contains(&end.to_lowercase().as_str())
     }
 
     /// Kubernetes replaces the link `..data` when a ConfigMap changes.

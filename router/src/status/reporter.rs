@@ -182,6 +182,7 @@ impl Reporter {
             conn_limit: settings.conn_limit as u64,
             pods: (given.count() + self.endpoints.foreign()) as u64,
             policies: self.enforcement.policies(),
+            policy_files: self.enforcement.files(),
             late_ms: mesh.late.and_then(|late| late.as_millis().try_into().ok()),
             socket: settings.socket.display().to_string(),
             state_dir: settings.state_dir.display().to_string(),

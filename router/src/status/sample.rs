@@ -21,6 +21,7 @@ pub(crate) fn status() -> Status {
         conn_limit: 200,
         pods: 1,
         policies: Some(3),
+        policy_files: None,
         socket: "/run/weft/weft.sock".to_owned(),
         state_dir: "/var/lib/weft".to_owned(),
     };

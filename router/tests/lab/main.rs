@@ -5,6 +5,7 @@
 
 #![expect(clippy::unwrap_used, reason = "any unexpected result fails the test")]
 
+mod edits;
 mod forbidden;
 mod readme;
 mod rootless;

@@ -1,38 +1,44 @@
-//! Tells how long the routers may still need to apply an edit of the policies.
+//! Waits until the routers enforce an edit of the policies.
 
-use std::path::Path;
-use std::time::{Duration, SystemTime};
-use std::{fs, io};
+use std::time::{Duration, Instant};
 
-/// A router looks at the files each second, and reads one once it has found it unchanged.
-const READ_DELAY: Duration = Duration::from_secs(3);
+use anyhow::ensure;
+use control::PolicyFilesStatus;
+use control::policy_files::{self, Stamp};
 
-/// The time from `now` until the last change in the directory is in force.
-pub(crate) fn pending(directory: &Path, now: SystemTime) -> io::Result<Duration> {
-    // A file that is removed or renamed changes the directory.
-    let mut last = fs::metadata(directory)?.modified()?;
-    for entry in fs::read_dir(directory)? {
-        last = last.max(entry?.metadata()?.modified()?);
-    }
-    let age = now.duration_since(last).unwrap_or_default();
-    Ok(READ_DELAY.saturating_sub(age))
-}
+use crate::interrupt::Interrupt;
+use crate::world::World;
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+const PATIENCE: Duration = Duration::from_secs(30);
+const POLL: Duration = Duration::from_millis(100);
 
-    #[test]
-    fn the_last_change_of_a_file_or_of_the_directory_counts() {
-        let directory = tempfile::tempdir().unwrap();
-        let file = fs::File::create(directory.path().join("a.yaml")).unwrap();
-        let folder = fs::File::open(directory.path()).unwrap();
-        let at = |seconds| SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
-        for (of_file, of_folder, left) in [(10, 10, 0), (99, 10, 2), (10, 98, 1), (500, 10, 3)] {
-            file.set_modified(at(of_file)).unwrap();
-            folder.set_modified(at(of_folder)).unwrap();
-            let pending = pending(directory.path(), at(100)).unwrap();
-            assert_eq!(pending.as_secs(), left, "{of_file} {of_folder}");
+/// Returns once each router enforces the files as they are now.
+pub(crate) fn wait(world: &World, interrupt: &Interrupt) -> anyhow::Result<()> {
+    let (directory, started) = (world.layout().policies(), Instant::now());
+    for node in &world.nodes {
+        loop {
+            let files = policy_files::list(&directory)?;
+            let stamps = files.iter();
+            let stamps = stamps.map(|(path, (_, data))| (path, Stamp::of(data.as_ref())));
+            let wanted = PolicyFilesStatus {
+                version: policy_files::version(stamps),
+                enforced: true,
+            };
+            // A router of 0.3.0 does not say.
+            let has = node.client().status()?.node.policy_files;
+            if has.is_none_or(|has| has == wanted) {
+                break;
+            }
+            ensure!(
+                started.elapsed() < PATIENCE,
+                "{name} does not enforce the files in {} after {} s: see `weft lab exec {name} -- \
+                 weft status`",
+                directory.display(),
+                PATIENCE.as_secs(),
+                name = node.layout.name
+            );
+            interrupt.sleep(POLL)?;
         }
     }
+    Ok(())
 }

@@ -5,16 +5,15 @@ use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
+use control::policy_files::{self, Role};
 use policy::MAX_TEXT;
 use serde_json::Value;
 
 /// The file that `-` stands for.
 const STDIN: &str = "/dev/stdin";
-/// Most files and folders below a directory.
-const MAX_ENTRIES: usize = 10_000;
 
-/// The files that an argument stands for. Of a directory, these are all manifests below it, except
-/// in hidden folders.
+/// The files that an argument stands for. Of a directory, these are the manifests that a router would
+/// read.
 pub(super) fn expand(path: &Path) -> anyhow::Result<Vec<PathBuf>> {
     if path == Path::new("-") {
         return Ok(vec![STDIN.into()]);
@@ -22,37 +21,15 @@ pub(super) fn expand(path: &Path) -> anyhow::Result<Vec<PathBuf>> {
     if !path.is_dir() {
         return Ok(vec![path.to_owned()]);
     }
-    let shown = path.display();
-    let (mut files, mut folders, mut entries) = (Vec::new(), vec![path.to_owned()], 0);
-    while let Some(folder) = folders.pop() {
-        let unreadable = || format!("cannot read {}", folder.display());
-        for entry in fs::read_dir(&folder).with_context(unreadable)? {
-            let entry = entry.with_context(unreadable)?;
-            entries += 1;
-            ensure!(
-                entries <= MAX_ENTRIES,
-                "{shown} has more than {MAX_ENTRIES} files: name the manifests or their folder"
-            );
-            let path = entry.path();
-            if !path.is_dir() {
-                files.extend(is_manifest(&path).then_some(path));
-            } else if !entry.file_name().as_encoded_bytes().starts_with(b".") {
-                folders.push(path);
-            }
-        }
-    }
+    let files = policy_files::list(path)?.into_iter();
+    let files = files.filter_map(|(file, (role, _))| (role == Role::Manifests).then_some(file));
+    let files = Vec::from_iter(files);
     ensure!(
         !files.is_empty(),
-        "{shown} has no .yaml, .yml or .json file"
+        "{} has no .yaml, .yml or .json file",
+        path.display()
     );
-    files.sort();
     Ok(files)
-}
-
-fn is_manifest(file: &Path) -> bool {
-    let end = file.extension().unwrap_or_default();
-    let mut ends = ["yaml", "yml", "json"].into_iter();
-    ends.any(|known| end.eq_ignore_ascii_case(known))
 }
 
 /// The text of a file, and its manifests.

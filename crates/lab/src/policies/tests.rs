@@ -215,11 +215,13 @@ fn a_directory_stands_for_the_manifests_below_it() {
         ("more/still/app.json", "c"),
         ("more/app.txt", "d"),
         (".github/app.yaml", "e"),
+        ("._app.yaml", "f"),
     ] {
         let file = root.path().join(file);
         fs::create_dir_all(file.parent().unwrap()).unwrap();
         fs::write(file, workload("Job", name, "")).unwrap();
     }
+    std::os::unix::fs::symlink("..", root.path().join("more/loop")).unwrap();
     let file = PolicyFile::read(&[root.path()]).unwrap();
     assert_eq!(
         Vec::from_iter(file.pods.iter().map(|pod| &pod.name)),
