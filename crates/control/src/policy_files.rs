@@ -2,10 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, Metadata};
-use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
+
+use crate::attach::digest;
 
 /// Most files and folders.
 const MAX_FILES: usize = 10_000;
@@ -109,7 +110,7 @@ pub fn list(directory: &Path) -> io::Result<BTreeMap<PathBuf, (Role, Option<Meta
 }
 
 /// The inode of a file, when it was changed, and its length.
-#[derive(Debug, Default, Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub struct Stamp(u64, i64, i64, u64);
 
 impl Stamp {
@@ -122,9 +123,8 @@ impl Stamp {
 /// A text that changes whenever one of the files is added, edited, renamed or removed. It can be
 /// compared only on one machine.
 pub fn version<'a>(files: impl Iterator<Item = (&'a PathBuf, Stamp)>) -> String {
-    let mut hasher = DefaultHasher::new();
-    for file in files {
-        file.hash(&mut hasher);
-    }
-    format!("{:016x}", hasher.finish())
+    let lines = files.map(|(path, Stamp(inode, secs, nanos, length))| {
+        format!("{} {inode} {secs} {nanos} {length}\n", path.display())
+    });
+    format!("{:016x}", digest(lines.flat_map(String::into_bytes)))
 }

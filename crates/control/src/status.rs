@@ -180,7 +180,8 @@ pub struct NodeStatus {
 pub struct PolicyFilesStatus {
     /// The [version](crate::policy_files::version) of the files that it has read.
     pub version: String,
-    /// Whether the kernel has the rules that follow from them.
+    /// Whether the kernel has the rules that follow from them. An invalid file counts with its last
+    /// valid content, and has the condition `policy_files`.
     pub enforced: bool,
 }
 

@@ -90,9 +90,11 @@ impl PolicyFiles {
             }
         };
         self.report(problems, conditions);
-        let files = self.files.iter();
-        let read = files.filter_map(|(path, file)| Some((path, file.read?)));
-        enforcement.files_read(policy_files::version(read));
+        if self.is_applied {
+            let files = self.files.iter();
+            let read = files.filter_map(|(path, file)| Some((path, file.read?)));
+            enforcement.files_read(policy_files::version(read));
+        }
         enforcement.advance(Progress::Meeting);
     }
 
