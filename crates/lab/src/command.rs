@@ -221,11 +221,8 @@ fn show_standing(show: &ShowArgs) -> anyhow::Result<ExitCode> {
     let interrupt = Interrupt::install().context("cannot catch signals")?;
     let world = standing()?;
     let mut progress = Progress::stderr();
-    if world.has_policies() {
-        progress.step("waiting for the routers to read the policies");
-        policies::edits::wait(&world, &interrupt)?;
-    }
-    let examined = Results::of(&world, show, &interrupt, &mut progress);
+    let examined = policies::edits::wait(&world, &interrupt, &mut progress)
+        .and_then(|()| Results::of(&world, show, &interrupt, &mut progress));
     drop(progress);
     let (results, logs) = with_logs(&world, examined)?;
     results.print(show, &logs, true)

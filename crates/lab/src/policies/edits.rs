@@ -7,13 +7,23 @@ use control::PolicyFilesStatus;
 use control::policy_files::{self, Stamp};
 
 use crate::interrupt::Interrupt;
+use crate::progress::Progress;
 use crate::world::World;
 
-const PATIENCE: Duration = Duration::from_secs(30);
-const POLL: Duration = Duration::from_millis(100);
+/// A router needs two seconds, or longer on a busy machine.
+const ENFORCEMENT_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Returns once each router enforces the files as they are now.
-pub(crate) fn wait(world: &World, interrupt: &Interrupt) -> anyhow::Result<()> {
+pub(crate) fn wait(
+    world: &World,
+    interrupt: &Interrupt,
+    progress: &mut Progress,
+) -> anyhow::Result<()> {
+    if !world.has_policies() {
+        return Ok(());
+    }
+    progress.step("waiting for the routers to enforce the policies");
     let (directory, started) = (world.layout().policies(), Instant::now());
     for node in &world.nodes {
         loop {
@@ -30,14 +40,14 @@ pub(crate) fn wait(world: &World, interrupt: &Interrupt) -> anyhow::Result<()> {
                 break;
             }
             ensure!(
-                started.elapsed() < PATIENCE,
+                started.elapsed() < ENFORCEMENT_TIMEOUT,
                 "{name} does not enforce the files in {} after {} s: see `weft lab exec {name} -- \
                  weft status`",
                 directory.display(),
-                PATIENCE.as_secs(),
+                ENFORCEMENT_TIMEOUT.as_secs(),
                 name = node.layout.name
             );
-            interrupt.sleep(POLL)?;
+            interrupt.sleep(POLL_INTERVAL)?;
         }
     }
     Ok(())
