@@ -590,12 +590,14 @@ fn dead_router_is_reported_with_its_log() {
 #[ignore = "needs namespaces: .ci/test"]
 fn pipe_without_manifests_is_refused() {
     let turn = Turn::take();
-    let output = weft(&["lab", "--policy", "-"]);
-    let said = text(&output.stderr);
-    assert!(
-        !output.status.success() && said.contains("standard input has no manifests"),
-        "{said}"
-    );
+    for (file, name) in [("-", "standard input"), ("/dev/fd/0", "/dev/fd/0")] {
+        let output = weft(&["lab", "--policy", file]);
+        let said = text(&output.stderr);
+        assert!(
+            !output.status.success() && said.contains(&format!("{name} has no manifests")),
+            "{said}"
+        );
+    }
     turn.assert_nothing_left();
 }
 

@@ -4,7 +4,7 @@ use std::fs;
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, bail, ensure};
 use control::policy_files::{self, Role};
 use policy::MAX_TEXT;
 use serde_json::Value;
@@ -47,10 +47,13 @@ pub(super) fn read(path: &Path) -> anyhow::Result<(String, Vec<Value>)> {
         true => format!("{shown} is not valid YAML; if it is a template, render it first"),
         false => format!("{shown} is not valid YAML"),
     })?;
-    ensure!(
-        path != Path::new(STDIN) || !manifests.is_empty(),
-        "standard input has no manifests: check the command before the pipe"
-    );
+    let pipe = match path == Path::new(STDIN) {
+        true => Some("standard input".to_owned()),
+        false => (!path.is_file()).then(|| shown.to_string()),
+    };
+    if let Some(pipe) = pipe.filter(|_| manifests.is_empty()) {
+        bail!("{pipe} has no manifests: check the command before the pipe");
+    }
     // Routers refuse an empty file.
     let text = if text.is_empty() {
         "#\n".to_owned()
