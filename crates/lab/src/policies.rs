@@ -117,17 +117,22 @@ impl Matrix {
 }
 
 impl PolicyFile {
-    /// Reads manifests as `kubectl apply` takes them: from files, directories or `-`.
+    /// Reads manifests as `kubectl apply -R` takes them: from files, directories or `-`.
     ///
     /// # Errors
     /// A file cannot be read, is too large or is not YAML, or a workload is invalid.
     pub fn read(paths: &[impl AsRef<Path>]) -> anyhow::Result<Self> {
         let (mut files, mut manifests) = (BTreeMap::new(), Vec::new());
-        for path in paths {
-            for path in files::expand(path.as_ref())? {
+        for argument in paths {
+            for path in files::expand(argument.as_ref())? {
                 let (text, documents) = files::read(&path)?;
                 manifests.extend(documents);
-                let stem = path.file_stem().unwrap_or_default().to_string_lossy();
+                // The folders are part of the name, because the later of two equal policies applies.
+                let below = path.strip_prefix(argument).ok();
+                let below = below.filter(|below| below.file_name().is_some());
+                let name = below.or_else(|| path.file_name().map(Path::new));
+                let stem = name.unwrap_or(&path).with_extension("");
+                let stem = stem.to_string_lossy().replace('/', "-");
                 let stem = Some(policy::nearest_namespace(&stem)).filter(|stem| !stem.is_empty());
                 let is_used = |name: &str| name == GENERATED || files.contains_key(name);
                 files.insert(

@@ -66,8 +66,12 @@ impl Policies {
 
     /// Whether a policy may decide connections to the pod. One for egress may do so for any pod.
     pub(super) fn may_decide(&self, pod: &Identity, namespaces: &Namespaces) -> bool {
+        self.has_egress || self.select(pod, namespaces)
+    }
+
+    fn select(&self, pod: &Identity, namespaces: &Namespaces) -> bool {
         let mut subjects = self.subjects.iter();
-        self.has_egress || subjects.any(|(subject, _)| namespaces.selects(subject, pod))
+        subjects.any(|(subject, _)| namespaces.selects(subject, pod))
     }
 
     /// A note for each policy whose selector has no pods.
@@ -114,9 +118,7 @@ impl Policies {
             Peer::Pods(selector) => Some(selector),
             _ => None,
         });
-        // To show a denial, it takes a server, a stranger, and a client if the rules name one.
-        let roles = 2 + usize::from(peers.clone().next().is_some());
-        let selectors = subjects.map(|(subject, _)| subject).chain(peers);
+        let selectors = subjects.map(|(subject, _)| subject).chain(peers.clone());
         for selector in selectors.take(MAX_IDENTITIES) {
             if !pods.iter().any(|pod| namespaces.selects(selector, pod)) {
                 let namespace = namespaces.example(&selector.namespaces, pods);
@@ -126,8 +128,14 @@ impl Policies {
         let Some(first) = pods.first().cloned() else {
             return;
         };
-        let kinds = BTreeSet::from_iter(pods.iter().map(|pod| &pod.labels)).len();
-        if pods.len() > given || kinds < roles {
+        // To show a denial, it takes a pod that a policy selects, and another that no rule names.
+        let is_stranger = |pod: &&Identity| !peers.clone().any(|one| namespaces.selects(one, pod));
+        let strangers = Vec::from_iter(pods.iter().filter(is_stranger));
+        let selected = pods.iter().filter(|pod| self.select(pod, namespaces));
+        let mut selected = selected.peekable();
+        let lacks_stranger = selected.peek().is_some()
+            && selected.all(|pod| strangers.iter().all(|stranger| *stranger == pod));
+        if pods.len() > given || lacks_stranger {
             add(pods, first.namespace, Labels::new());
             add(pods, STRANGER.to_owned(), Labels::new());
         }

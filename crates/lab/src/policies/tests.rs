@@ -163,6 +163,29 @@ fn a_workload_gets_no_label_or_port_name_that_a_cluster_would_lack() {
     }
 }
 
+#[test]
+fn strangers_are_added_if_the_rules_name_every_client() {
+    let workloads = workload("StatefulSet", "db", "replicas: 1,")
+        + &workload("Job", "web", "")
+        + &workload("Job", "api", "");
+    for (clients, strangers) in [
+        ("{matchLabels: {app: api}}", 0),
+        (
+            "{matchExpressions: [{key: app, operator: In, values: [api, web]}]}",
+            2,
+        ),
+        ("{}", 2),
+    ] {
+        let policy = format!(
+            "{{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {{name: a}}, spec: \
+             {{podSelector: {{matchLabels: {{app: db}}}}, \
+             ingress: [{{from: [{{podSelector: {clients}}}]}}]}}}}"
+        );
+        let pods = read(&(workloads.clone() + &policy)).unwrap().pods;
+        assert_eq!(pods.len(), 3 + strangers, "{clients}");
+    }
+}
+
 /// As in Kubernetes' task "Declare Network Policy", whose client has no manifest.
 #[test]
 fn a_lone_workload_gets_clients_that_are_allowed_and_denied() {
@@ -227,7 +250,10 @@ fn a_directory_stands_for_the_manifests_below_it() {
         Vec::from_iter(file.pods.iter().map(|pod| &pod.name)),
         ["a", "b", "c"]
     );
-    assert_eq!(file.files.len(), 3);
+    assert_eq!(
+        Vec::from_iter(file.files.keys()),
+        ["app", "more-app", "more-still-app"]
+    );
 }
 
 #[test]
