@@ -46,7 +46,7 @@ use super::cleanup::{Leftovers, counted};
 use super::interrupt::Interrupt;
 use super::layout::{self, IFNAME, Layout, NodeLayout, PodLayout, UNDERLAY_BRIDGE};
 use super::plugin::Plugin;
-use super::policies::{Identity, PolicyFile};
+use super::policies::{self, Identity, PolicyFile};
 use super::preflight;
 use super::probe::PATIENCE;
 use super::process::ProcessId;
@@ -350,6 +350,8 @@ impl World {
 
         progress.step("waiting for the routers to connect to each other");
         self.wait_joined(interrupt, progress)?;
+        // Until then, a router tells the plugin to try again later.
+        policies::edits::wait(self, interrupt, progress)?;
 
         let identity = |pod: &PodLayout| match &options.policies {
             Some(policies) => policies.identity(layout, pod),

@@ -1,4 +1,4 @@
-//! Waits until the routers enforce an edit of the policies.
+//! Waits until the routers enforce the policies, after their start or an edit.
 
 use std::time::{Duration, Instant};
 
@@ -34,8 +34,9 @@ pub(crate) fn wait(
                 version: policy_files::version(stamps),
                 enforced: true,
             };
-            // A router of 0.3.0 does not say.
-            let has = node.client().status()?.node.policy_files;
+            // A router of 0.3.0 does not say, and one with policies turned off enforces nothing.
+            let status = node.client().status()?.node;
+            let has = status.policies.and(status.policy_files);
             if has.is_none_or(|has| has == wanted) {
                 break;
             }
