@@ -221,7 +221,7 @@ fn show_standing(show: &ShowArgs) -> anyhow::Result<ExitCode> {
     let interrupt = Interrupt::install().context("cannot catch signals")?;
     let world = standing()?;
     let mut progress = Progress::stderr();
-    let examined = policies::edits::wait(&world, &interrupt, &mut progress)
+    let examined = policies::enforcement::wait(&world, &interrupt, &mut progress)
         .and_then(|()| Results::of(&world, show, &interrupt, &mut progress));
     drop(progress);
     let (results, logs) = with_logs(&world, examined)?;

@@ -20,7 +20,7 @@ use super::progress::Progress;
 use super::table::{Align, Table};
 use super::world::{Pod, World};
 
-pub(super) mod edits;
+pub(super) mod enforcement;
 mod examples;
 mod files;
 #[cfg(test)]

@@ -351,7 +351,7 @@ impl World {
         progress.step("waiting for the routers to connect to each other");
         self.wait_joined(interrupt, progress)?;
         // Until then, a router tells the plugin to try again later.
-        policies::edits::wait(self, interrupt, progress)?;
+        policies::enforcement::wait(self, interrupt, progress)?;
 
         let identity = |pod: &PodLayout| match &options.policies {
             Some(policies) => policies.identity(layout, pod),

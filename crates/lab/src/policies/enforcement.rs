@@ -1,0 +1,93 @@
+//! Waits until the routers enforce the policies, after their start or an edit.
+
+use std::time::{Duration, Instant};
+
+use anyhow::bail;
+use control::PolicyFilesStatus;
+use control::policy_files::{self, Stamp};
+
+use crate::interrupt::Interrupt;
+use crate::progress::Progress;
+use crate::world::World;
+
+/// A router needs two seconds, or longer on a busy machine.
+const ENFORCEMENT_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Returns once each router enforces the files as they are now.
+pub(crate) fn wait(
+    world: &World,
+    interrupt: &Interrupt,
+    progress: &mut Progress,
+) -> anyhow::Result<()> {
+    if !world.has_policies() {
+        return Ok(());
+    }
+    progress.step("waiting for the routers to enforce the policies");
+    let (directory, started) = (world.layout().policies(), Instant::now());
+    for node in &world.nodes {
+        loop {
+            let files = policy_files::list(&directory)?;
+            let stamps = files.iter();
+            let stamps = stamps.map(|(path, (_, data))| (path, Stamp::of(data.as_ref())));
+            let version = policy_files::version(stamps);
+            let status = node.client().status()?;
+            let read = status.node.policy_files.as_ref();
+            let reason = unready(&status.version, read, &version);
+            // A router with policies turned off enforces nothing.
+            let Some(reason) = reason.filter(|_| status.node.policies.is_some()) else {
+                break;
+            };
+            if started.elapsed() > ENFORCEMENT_TIMEOUT {
+                // A lab that fails to start is removed, so the user cannot ask the router.
+                let conditions = status.conditions.iter();
+                let messages = conditions.map(|condition| format!("\n  {}", condition.message));
+                bail!(
+                    "{} {reason} the files in {} after {} s{}",
+                    node.layout.name,
+                    directory.display(),
+                    ENFORCEMENT_TIMEOUT.as_secs(),
+                    String::from_iter(messages)
+                );
+            }
+            interrupt.sleep(POLL_INTERVAL)?;
+        }
+    }
+    Ok(())
+}
+
+/// Why a router of this release is waited for, if the files have this version.
+fn unready(release: &str, read: Option<&PolicyFilesStatus>, version: &str) -> Option<&'static str> {
+    match read {
+        // Releases before 0.4.0 never say what they have read.
+        None if release != env!("CARGO_PKG_VERSION") => None,
+        Some(read) if read.version == version => (!read.enforced).then_some("does not enforce"),
+        _ => Some("has not read"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const RELEASE: &str = env!("CARGO_PKG_VERSION");
+
+    #[test]
+    fn a_router_that_has_read_nothing_is_waited_for_unless_it_is_old() {
+        assert_eq!(unready(RELEASE, None, "a"), Some("has not read"));
+        assert_eq!(unready("0.3.0", None, "a"), None);
+    }
+
+    #[test]
+    fn a_router_is_ready_once_it_enforces_the_current_files() {
+        for (version, enforced, expected) in [
+            ("old", true, Some("has not read")),
+            ("new", false, Some("does not enforce")),
+            ("new", true, None),
+        ] {
+            let version = version.to_owned();
+            let read = PolicyFilesStatus { version, enforced };
+            assert_eq!(unready(RELEASE, Some(&read), "new"), expected, "{read:?}");
+        }
+    }
+}
