@@ -145,8 +145,11 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
     };
     match done {
         Err(error) if error.is::<Interrupted>() => {
-            writeln!(io::stderr(), "interrupted; the lab was removed")
-                .ignore("the terminal may be closed");
+            let message = match &args.verb {
+                Some(Verb::Show(_)) => "interrupted; the lab still runs",
+                _ => "interrupted; the lab was removed",
+            };
+            writeln!(io::stderr(), "{message}").ignore("the terminal may be closed");
             Ok(ExitCode::from(Interrupt::EXIT))
         }
         done => done,

@@ -298,13 +298,33 @@ fn signals_remove_the_lab() {
         ("attaching", Signal::SIGINT),
         ("pinging from every pod", Signal::SIGTERM),
     ] {
-        let (mut child, mut stderr) = start_until(step, command(&SMALL));
-        kill(Pid::from_raw(child.id().try_into().unwrap()), signal).unwrap();
-        let mut said = String::new();
-        while stderr.read_line(&mut said).unwrap() != 0 {}
-        assert_eq!(child.wait().unwrap().code(), Some(130), "{step}: {said}");
+        let said = interrupt_at(step, &SMALL, signal);
+        assert!(said.contains("the lab was removed"), "{step}: {said}");
         turn.assert_nothing_left();
     }
+}
+
+#[test]
+#[ignore = "needs namespaces: .ci/run"]
+fn interrupted_show_leaves_the_lab_running() {
+    let _turn = Turn::take();
+    let up = weft(&["lab", "up", "--nodes", "2", "--pods", "1"]);
+    assert!(up.status.success(), "{}", text(&up.stderr));
+
+    let said = interrupt_at("pinging from every pod", &["lab", "show"], Signal::SIGINT);
+
+    assert!(said.contains("the lab still runs"), "{said}");
+    assert_eq!(routers().len(), 2);
+}
+
+/// Sends a signal to the command at this step. Returns what it says then.
+fn interrupt_at(step: &str, args: &[&str], signal: Signal) -> String {
+    let (mut child, mut stderr) = start_until(step, command(args));
+    kill(Pid::from_raw(child.id().try_into().unwrap()), signal).unwrap();
+    let mut said = String::new();
+    while stderr.read_line(&mut said).unwrap() != 0 {}
+    assert_eq!(child.wait().unwrap().code(), Some(130), "{step}: {said}");
+    said
 }
 
 #[test]
