@@ -66,10 +66,10 @@ impl Policies {
 
     /// Whether a policy may decide connections to the pod. One for egress may do so for any pod.
     pub(super) fn may_decide(&self, pod: &Identity, namespaces: &Namespaces) -> bool {
-        self.has_egress || self.select(pod, namespaces)
+        self.has_egress || self.selects(pod, namespaces)
     }
 
-    fn select(&self, pod: &Identity, namespaces: &Namespaces) -> bool {
+    fn selects(&self, pod: &Identity, namespaces: &Namespaces) -> bool {
         let mut subjects = self.subjects.iter();
         subjects.any(|(subject, _)| namespaces.selects(subject, pod))
     }
@@ -131,10 +131,8 @@ impl Policies {
         // To show a denial, it takes a pod that a policy selects, and another that no rule names.
         let is_stranger = |pod: &&Identity| !peers.clone().any(|one| namespaces.selects(one, pod));
         let strangers = Vec::from_iter(pods.iter().filter(is_stranger));
-        let selected = pods.iter().filter(|pod| self.select(pod, namespaces));
-        let mut selected = selected.peekable();
-        let lacks_stranger = selected.peek().is_some()
-            && selected.all(|pod| strangers.iter().all(|stranger| *stranger == pod));
+        let mut selected = pods.iter().filter(|pod| self.selects(pod, namespaces));
+        let lacks_stranger = selected.any(|pod| strangers.iter().all(|stranger| *stranger == pod));
         if pods.len() > given || lacks_stranger {
             add(pods, first.namespace, Labels::new());
             add(pods, STRANGER.to_owned(), Labels::new());

@@ -229,6 +229,41 @@ fn a_server_and_its_only_client_get_strangers() {
     }
 }
 
+/// Each of three workloads is unprotected, open to all, or open to one of the others.
+#[test]
+fn each_protected_pod_has_a_client_that_no_rule_names() {
+    const APPS: [&str; 3] = ["a", "b", "c"];
+    for case in 0..4_usize.pow(3) {
+        let (mut text, mut protected, mut named) = (String::new(), Vec::new(), Vec::new());
+        for (index, app) in APPS.into_iter().enumerate() {
+            text += &workload("Job", app, "");
+            let rule = match case >> (2 * index) & 3 {
+                0 => continue,
+                1 => json!({}),
+                choice => {
+                    let client = APPS[(index + choice - 1) % APPS.len()];
+                    named.push(client);
+                    json!({ "from": [{ "podSelector": { "matchLabels": { "app": client } } }] })
+                }
+            };
+            let policy = json!({
+                "apiVersion": "networking.k8s.io/v1",
+                "kind": "NetworkPolicy",
+                "metadata": { "name": app },
+                "spec": { "podSelector": { "matchLabels": { "app": app } }, "ingress": [rule] },
+            });
+            text += &format!("{policy}\n---\n");
+            protected.push(app);
+        }
+        let pods = read(&text).unwrap().pods;
+        for app in protected {
+            let mut clients = pods.iter().filter(|pod| pod.name != app);
+            let has_stranger = clients.any(|pod| !named.contains(&&*pod.name));
+            assert!(has_stranger, "{app} in\n{text}");
+        }
+    }
+}
+
 #[test]
 fn a_directory_stands_for_the_manifests_below_it() {
     let root = tempfile::tempdir().unwrap();
