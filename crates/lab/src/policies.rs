@@ -431,7 +431,7 @@ pub(super) fn render(matrix: &Matrix) -> String {
         text += &format!("\nPROBLEM: {problem}\n");
     }
     if matrix.connections.is_empty() {
-        text += "\nThere is nothing to connect to: add a second workload, or a policy.\n";
+        text += "\nThere is nothing to connect to: add a second workload, or a policy that selects this one.\n";
     } else if matrix.connections.iter().all(|one| one.no_policy) {
         text += "\nNo policy applies to these connections.\n";
     } else if matrix.ok {
