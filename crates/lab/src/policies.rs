@@ -127,18 +127,9 @@ impl PolicyFile {
             for path in files::expand(argument.as_ref())? {
                 let (text, documents) = files::read(&path)?;
                 manifests.extend(documents);
-                // The folders are part of the name, because the later of two equal policies applies.
-                let below = path.strip_prefix(argument).ok();
-                let below = below.filter(|below| below.file_name().is_some());
-                let name = below.or_else(|| path.file_name().map(Path::new));
-                let stem = name.unwrap_or(&path).with_extension("");
-                let stem = stem.to_string_lossy().replace('/', "-");
-                let stem = Some(policy::nearest_namespace(&stem)).filter(|stem| !stem.is_empty());
+                let name = files::name_of_copy(argument.as_ref(), &path);
                 let is_used = |name: &str| name == GENERATED || files.contains_key(name);
-                files.insert(
-                    unused_name(stem.as_deref().unwrap_or("input"), is_used),
-                    text,
-                );
+                files.insert(unused_name(&name, is_used), text);
             }
         }
         let mut all = Self::of(&manifests)?;

@@ -32,6 +32,19 @@ pub(super) fn expand(path: &Path) -> anyhow::Result<Vec<PathBuf>> {
     Ok(files)
 }
 
+/// The name of a file's copy, without an extension. It has the folders below the argument, so that
+/// users find the original of a copy that a router names.
+pub(super) fn name_of_copy(argument: &Path, file: &Path) -> String {
+    let below = file.strip_prefix(argument).ok();
+    let below = below.filter(|below| below.file_name().is_some());
+    let name = below.or_else(|| file.file_name().map(Path::new));
+    let stem = name.unwrap_or(file).with_extension("");
+    match policy::nearest_namespace(&stem.to_string_lossy().replace('/', "-")) {
+        name if name.is_empty() => "input".to_owned(),
+        name => name,
+    }
+}
+
 /// The text of a file, and its manifests.
 pub(super) fn read(path: &Path) -> anyhow::Result<(String, Vec<Value>)> {
     let (mut bytes, shown) = (Vec::new(), path.display());
