@@ -59,8 +59,8 @@ pub(crate) fn wait(
 /// Why a router of this release is waited for, if the files have this version.
 fn unready(release: &str, read: Option<&PolicyFilesStatus>, version: &str) -> Option<&'static str> {
     match read {
-        // Releases before 0.4.0 never say what they have read.
-        None if release != env!("CARGO_PKG_VERSION") => None,
+        // It never says what it has read.
+        None if release == "0.3.0" => None,
         Some(read) if read.version == version => (!read.enforced).then_some("does not enforce"),
         _ => Some("has not read"),
     }
