@@ -1,17 +1,26 @@
 //! `weft lab show` tests the policies as they are, however they were edited just before.
 
+use std::fs;
+use std::io::{BufRead as _, BufReader};
+use std::os::unix::net::UnixListener;
+use std::process::Stdio;
+
 use serde_json::Value;
 
-use super::{Turn, text, weft};
+use super::{Turn, command, text, weft};
+
+fn start_lab() {
+    let examples = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/examples");
+    let [app, policy] = ["app", "db-policy"].map(|name| format!("{examples}/{name}.yaml"));
+    let up = weft(&["lab", "up", "--nodes", "2", "--policy", &app, &policy]);
+    assert!(up.status.success(), "{}", text(&up.stderr));
+}
 
 #[test]
 #[ignore = "needs namespaces: .ci/run"]
 fn each_edit_is_in_force_when_the_lab_is_shown() {
     let _turn = Turn::take();
-    let examples = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/examples");
-    let [app, policy] = ["app", "db-policy"].map(|name| format!("{examples}/{name}.yaml"));
-    let up = weft(&["lab", "up", "--nodes", "2", "--policy", &app, &policy]);
-    assert!(up.status.success(), "{}", text(&up.stderr));
+    start_lab();
 
     for (edit, clients) in [
         ("sed -i 's/app: api/app: web/' db-policy.yaml", &["web"][..]),
@@ -42,4 +51,26 @@ fn each_edit_is_in_force_when_the_lab_is_shown() {
         reached.sort_unstable();
         assert_eq!(reached, clients, "{edit}: {matrix:#}");
     }
+}
+
+#[test]
+#[ignore = "needs namespaces: .ci/run"]
+fn restarting_router_is_waited_for() {
+    let _turn = Turn::take();
+    start_lab();
+    let (socket, hidden) = ("/run/weft-lab/node1/weft.sock", "/run/weft-lab/hidden");
+    fs::rename(socket, hidden).unwrap();
+    let listener = UnixListener::bind(socket).unwrap();
+
+    let mut show = command(&["lab", "show"]);
+    let show = show.stdout(Stdio::null()).stderr(Stdio::piped());
+    let show = show.spawn().unwrap();
+    // As a router that ends before it answers.
+    let mut request = BufReader::new(listener.accept().unwrap().0);
+    request.read_line(&mut String::new()).unwrap();
+    fs::rename(hidden, socket).unwrap();
+    drop((request, listener));
+
+    let shown = show.wait_with_output().unwrap();
+    assert!(shown.status.success(), "{}", text(&shown.stderr));
 }

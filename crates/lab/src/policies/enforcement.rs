@@ -8,7 +8,7 @@ use control::policy_files::{self, Stamp};
 
 use crate::interrupt::Interrupt;
 use crate::progress::Progress;
-use crate::world::World;
+use crate::world::{Node, World};
 
 /// A router needs two seconds, or longer on a busy machine.
 const ENFORCEMENT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -30,30 +30,36 @@ pub(crate) fn wait(
             let files = policy_files::list(&directory)?;
             let stamps = files.iter();
             let stamps = stamps.map(|(path, (_, data))| (path, Stamp::of(data.as_ref())));
-            let version = policy_files::version(stamps);
-            let status = node.client().status()?;
-            let read = status.node.policy_files.as_ref();
-            let reason = unready(&status.version, read, &version);
-            // A router with policies turned off enforces nothing.
-            let Some(reason) = reason.filter(|_| status.node.policies.is_some()) else {
+            // A new router may not answer: it restarts if its first link is narrower than it thought.
+            let Err(error) = check(node, &policy_files::version(stamps)) else {
                 break;
             };
             if started.elapsed() > ENFORCEMENT_TIMEOUT {
-                // A lab that fails to start is removed, so the user cannot ask the router.
-                let conditions = status.conditions.iter();
-                let messages = conditions.map(|condition| format!("\n  {}", condition.message));
-                bail!(
-                    "{} {reason} the files in {} after {} s{}",
-                    node.layout.name,
+                return Err(error.context(format!(
+                    "the policies in {} are not in force on {} after {} s",
                     directory.display(),
-                    ENFORCEMENT_TIMEOUT.as_secs(),
-                    String::from_iter(messages)
-                );
+                    node.layout.name,
+                    ENFORCEMENT_TIMEOUT.as_secs()
+                )));
             }
             interrupt.sleep(POLL_INTERVAL)?;
         }
     }
     Ok(())
+}
+
+/// Fails while the router has to be waited for.
+fn check(node: &Node, version: &str) -> anyhow::Result<()> {
+    let status = node.client().status()?;
+    let reason = unready(&status.version, status.node.policy_files.as_ref(), version);
+    // A router with policies turned off enforces nothing.
+    let Some(reason) = reason.filter(|_| status.node.policies.is_some()) else {
+        return Ok(());
+    };
+    // A lab that fails to start is removed, so the user cannot ask the router.
+    let conditions = status.conditions.iter();
+    let messages = conditions.map(|condition| format!("\n  {}", condition.message));
+    bail!("the router {reason} them{}", String::from_iter(messages))
 }
 
 /// Why a router of this release is waited for, if the files have this version.
