@@ -44,15 +44,19 @@ impl<F: RouterActions> Reconciler<'_, F> {
         changes: &[(String, Option<&str>)],
     ) -> Result<bool, ApiFailure> {
         let (me, cluster) = (self.options.me.as_str(), &self.cluster);
-        if self.options.starts_range
-            && let Some(record) = cluster.record().await?
-            && !mentions(&record, me)
-            && match admitted {
-                Some(admitted) => cluster.register(me, [&record.uid, uid, admitted]).await?,
-                None => true,
+        if self.options.starts_range {
+            // Without a record, write nothing: another node may create it before a change arrives.
+            let action = "register in the cluster's record".to_owned();
+            let record = cluster.record().await?;
+            let record = record.ok_or(ApiFailure::NotFound { action })?;
+            if !mentions(&record, me)
+                && match admitted {
+                    Some(admitted) => cluster.register(me, [&record.uid, uid, admitted]).await?,
+                    None => true,
+                }
+            {
+                return Ok(false);
             }
-        {
-            return Ok(false);
         }
         cluster.change_record(None, changes).await.map(|()| true)
     }

@@ -88,6 +88,23 @@ async fn join_costs_the_same_in_a_large_cluster() {
     );
 }
 
+/// In a new cluster, another node creates the record between any two requests of this one.
+#[tokio::test(start_paused = true)]
+async fn node_gets_a_registration_whenever_the_record_appears() {
+    step_clock();
+    for reads_before in 0..12 {
+        let server = three_nodes_with_record().await;
+        // It may run 0.3.0, so keys that are in the ConfigMap stay there.
+        server.write_record("node.a", "uid-a");
+        for _ in 0..reads_before {
+            server.fail("get", Fault::Status(404));
+        }
+        let _b = join(&server, "b", RARELY).await;
+        assert_eq!(server.registrations(), ["b"], "after {reads_before} reads");
+        assert!(!has(&server.config_map(), "node", "b"));
+    }
+}
+
 /// Only the image is updated at first.
 #[tokio::test(start_paused = true)]
 async fn keys_move_once_the_manifest_and_all_routers_are_updated() {
