@@ -190,6 +190,8 @@ fn guest(probe: &mut Probe<'_>) -> Result<()> {
         shell(&guest, &boot)?;
         on_one_cpu(|| probe.exchange_udp(ends, SMALL))?;
         shell(&guest, "ip link delete eth0")?;
+        // Its last frames would arrive after the move, and any switch would learn the old place again.
+        sleep(cluster.case.underlay.round_trip());
     }
     shell(client, &format!("ip address flush dev eth0 to {of_client}")).map(drop)
 }
