@@ -31,7 +31,7 @@ pub(crate) fn wait(
             let stamps = files.iter();
             let stamps = stamps.map(|(path, (_, data))| (path, Stamp::of(data.as_ref())));
             // A new router may not answer: it restarts if its first link is narrower than it thought.
-            let Err(error) = check(node, &policy_files::version(stamps)) else {
+            let Err(error) = ensure_enforced(node, &policy_files::version(stamps)) else {
                 break;
             };
             if started.elapsed() > ENFORCEMENT_TIMEOUT {
@@ -49,7 +49,7 @@ pub(crate) fn wait(
 }
 
 /// Fails while the router has to be waited for.
-fn check(node: &Node, version: &str) -> anyhow::Result<()> {
+fn ensure_enforced(node: &Node, version: &str) -> anyhow::Result<()> {
     let status = node.client().status()?;
     let reason = unready(&status.version, status.node.policy_files.as_ref(), version);
     // A router with policies turned off enforces nothing.
