@@ -1,10 +1,11 @@
-//! `weft lab show` tests the policies as they are, however they were edited just before.
+//! `weft lab show` waits until the routers enforce the policies, after an edit or a restart.
 
 use std::fs;
 use std::io::{BufRead as _, BufReader};
 use std::os::unix::net::UnixListener;
 use std::process::Stdio;
 
+use lab::probe::eventually;
 use serde_json::Value;
 
 use super::{Turn, command, text, weft};
@@ -61,12 +62,18 @@ fn restarting_router_is_waited_for() {
     let (socket, hidden) = ("/run/weft-lab/node1/weft.sock", "/run/weft-lab/hidden");
     fs::rename(socket, hidden).unwrap();
     let listener = UnixListener::bind(socket).unwrap();
+    listener.set_nonblocking(true).unwrap();
 
     let mut show = command(&["lab", "show"]);
     let show = show.stdout(Stdio::null()).stderr(Stdio::piped());
     let show = show.spawn().unwrap();
+    let mut accepted = None;
+    eventually("the lab asks the router", || {
+        accepted = listener.accept().ok();
+        accepted.is_some()
+    });
     // As a router that ends before it answers.
-    let mut request = BufReader::new(listener.accept().unwrap().0);
+    let mut request = BufReader::new(accepted.unwrap().0);
     request.read_line(&mut String::new()).unwrap();
     fs::rename(hidden, socket).unwrap();
     drop((request, listener));
