@@ -290,6 +290,12 @@ impl World {
         self.state.has_policies
     }
 
+    /// Whether the router that the lab started on this node still runs.
+    pub(crate) fn has_running_router(&self, node: &Node) -> bool {
+        let mut routers = self.state.routers.iter();
+        routers.any(|(name, process)| *name == node.layout.name && process.is_alive())
+    }
+
     /// The node of a pod.
     pub fn node_of(&self, pod: &Pod) -> &Node {
         &self.nodes[usize::from(pod.layout.node) - 1]

@@ -8,7 +8,7 @@ use std::process::Stdio;
 use lab::probe::eventually;
 use serde_json::Value;
 
-use super::{Turn, command, text, weft};
+use super::{Turn, command, kill_second_router, text, weft};
 
 fn start_lab() {
     let examples = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/examples");
@@ -80,4 +80,19 @@ fn restarting_router_is_waited_for() {
 
     let shown = show.wait_with_output().unwrap();
     assert!(shown.status.success(), "{}", text(&shown.stderr));
+}
+
+#[test]
+#[ignore = "needs namespaces: .ci/run"]
+fn dead_router_is_not_waited_for() {
+    let _turn = Turn::take();
+    start_lab();
+    kill_second_router();
+
+    let show = weft(&["lab", "show"]);
+
+    let said = text(&show.stderr);
+    assert_eq!(show.status.code(), Some(1), "{said}");
+    assert!(said.contains("the router of node2 has ended"), "{said}");
+    assert!(said.contains("node2/router.log"), "{said}");
 }

@@ -570,6 +570,15 @@ fn second_lab_is_refused_during_another() {
     turn.assert_nothing_left();
 }
 
+/// In a running lab of two nodes.
+fn kill_second_router() {
+    let state: Value =
+        serde_json::from_slice(&fs::read("/run/weft-lab/lab.json").unwrap()).unwrap();
+    let pid = state["routers"][1][1]["pid"].as_i64().unwrap();
+    kill(Pid::from_raw(pid.try_into().unwrap()), Signal::SIGKILL).unwrap();
+    eventually("the router dies", || routers().len() == 1);
+}
+
 #[test]
 #[ignore = "needs namespaces: .ci/run"]
 fn dead_router_is_reported_with_its_log() {
@@ -578,11 +587,7 @@ fn dead_router_is_reported_with_its_log() {
     let up = ["--datapath", "userspace", "--nodes", "2", "--pods", "1"];
     let up = weft(&[&["lab", "up"], &up[..]].concat());
     assert!(up.status.success(), "{}", text(&up.stderr));
-    let state: Value =
-        serde_json::from_slice(&fs::read("/run/weft-lab/lab.json").unwrap()).unwrap();
-    let pid = state["routers"][1][1]["pid"].as_i64().unwrap();
-    kill(Pid::from_raw(pid.try_into().unwrap()), Signal::SIGKILL).unwrap();
-    eventually("the router dies", || routers().len() == 1);
+    kill_second_router();
 
     let status = weft(&["lab", "status"]);
     assert_eq!(status.status.code(), Some(1), "{}", text(&status.stdout));

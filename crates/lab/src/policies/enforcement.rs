@@ -34,6 +34,9 @@ pub(crate) fn wait(
             let Err(error) = ensure_enforced(node, &policy_files::version(stamps)) else {
                 break;
             };
+            if !world.has_running_router(node) {
+                return Err(error.context(format!("the router of {} has ended", node.layout.name)));
+            }
             if started.elapsed() > ENFORCEMENT_TIMEOUT {
                 return Err(error.context(format!(
                     "the policies in {} are not in force on {} after {} s",
