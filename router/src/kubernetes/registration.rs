@@ -46,7 +46,7 @@ impl<F: RouterActions> Reconciler<'_, F> {
         let (me, cluster) = (self.options.me.as_str(), &self.cluster);
         if self.options.starts_range {
             // Without a record, write nothing: another node may create it before a change arrives.
-            let action = "register in the cluster's record".to_owned();
+            let action = "register in weft's ConfigMap".to_owned();
             let record = cluster.record().await?;
             let record = record.ok_or(ApiFailure::NotFound { action })?;
             if !mentions(&record, me)
