@@ -127,6 +127,8 @@ impl<F: RouterActions> Reconciler<'_, F> {
             return Ok(());
         }
         let mut record = self.own_record(nodes).await?;
+        // A later read of this turn may find it, but only this one notes its routers.
+        let is_new = record.is_none();
         let me = self.options.me.as_str();
         if let Some(record) = &record {
             let limit = u32::try_from(MOST_TARGETS + 1).ok();
@@ -179,7 +181,7 @@ impl<F: RouterActions> Reconciler<'_, F> {
         }
         self.cluster.note_password(record.as_ref()).await?;
         let me = self.options.me.as_str();
-        let (is_new, record) = (record.is_none(), record.unwrap_or_default());
+        let (is_new, record) = (is_new || record.is_none(), record.unwrap_or_default());
         // Somebody may have deleted the record since.
         if record.data.get(&node_key(me)) != self.registered.as_ref() {
             self.registered = None;

@@ -88,7 +88,7 @@ async fn join_costs_the_same_in_a_large_cluster() {
     );
 }
 
-/// In a new cluster, another node creates the record between any two requests of this one.
+/// In a new cluster, another node creates the record after any number of this node's reads.
 #[tokio::test(start_paused = true)]
 async fn node_gets_a_registration_whenever_the_record_appears() {
     step_clock();
@@ -102,6 +102,30 @@ async fn node_gets_a_registration_whenever_the_record_appears() {
         let _b = join(&server, "b", RARELY).await;
         assert_eq!(server.registrations(), ["b"], "after {reads_before} reads");
         assert!(!has(&server.config_map(), "node", "b"));
+    }
+}
+
+/// The API server serves a new manifest's Registrations only after a moment.
+#[tokio::test(start_paused = true)]
+async fn keys_move_at_admission_whenever_the_record_appears() {
+    step_clock();
+    for reads_before in 0..12 {
+        let server = three_nodes_with_record().await;
+        server.refuse_registrations(Some(404));
+        for _ in 0..reads_before {
+            server.fail("get", Fault::Status(404));
+        }
+        let b = Running::start_looking(&server, "b", &[], in_range(), RARELY);
+        b.actions.ready.store(true, Relaxed);
+        let is_listed = || has(&server.config_map(), "node", "b");
+        eventually("it is in the ConfigMap", is_listed).await;
+
+        server.refuse_registrations(None);
+        b.actions.admitted.store(true, Relaxed);
+
+        let what = format!("it has moved, after {reads_before} reads");
+        eventually(&what, || !is_listed()).await;
+        assert!(is_admitted(&server.record(), "b") && server.registrations() == ["b"]);
     }
 }
 
