@@ -24,6 +24,7 @@ use crate::case::{Case, compare_with_oracle};
 use crate::cluster::{CLIENTS, Cluster, SERVERS, wait, wait_at_most};
 use crate::underlay::{Shape, switch};
 use crate::values::Path;
+pub(crate) use kernel::ipv6_device_needs_a_source;
 use machine::Machine;
 use monitor::{Endpoint, Monitor};
 use plan::Plan;

@@ -101,6 +101,9 @@ fn main() -> anyhow::Result<ExitCode> {
             line::delays_and_loses();
             Ok(())
         }),
+        Trial::test("ipv6_device_needs_a_source", || {
+            Ok(history::ipv6_device_needs_a_source()?)
+        }),
         trial("lost_traffic_is_noticed", case::lost_traffic_is_noticed),
         trial("sabotage_is_noticed", history::sabotage_is_noticed),
     ]);

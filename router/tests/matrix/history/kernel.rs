@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use serde_json::Value;
 
 use super::{History, lock};
@@ -64,6 +64,8 @@ pub(super) fn differences(found: &State, fresh: &State) -> BTreeSet<String> {
     // A node keeps its policy tables after its last isolated pod, without effect.
     let isolating: BTreeSet<_> = fresh.keys().filter_map(|line| policy_node(line)).collect();
     let counts = |line: &&String| policy_node(line).is_none_or(|node| isolating.contains(node));
+    // The first such source brings a node's IPv6 device up, and the last takes it down.
+    let unequal = &nodes_with_ipv6_source(found) ^ &nodes_with_ipv6_source(fresh);
     let describe = |line| {
         let [found, fresh] = [found, fresh].map(|state| state.get::<String>(line).unwrap_or(&0));
         (found != fresh).then(|| format!("{found} instead of {fresh}: {line}"))
@@ -73,6 +75,7 @@ pub(super) fn differences(found: &State, fresh: &State) -> BTreeSet<String> {
         .chain(fresh.keys())
         .filter(counts)
         .filter(|line| !is_ipv6_source(line) && !is_kept_on_purpose(line))
+        .filter(|line| ipv6_device_node(line).is_none_or(|node| !unequal.contains(node)))
         .filter_map(describe)
         .collect()
 }
@@ -84,6 +87,20 @@ fn is_ipv6_source(line: &str) -> bool {
     let is_element = rest.contains("vteps6 ") || rest.contains("kernel_peers6 ");
     let is_route = rest.starts_with("node") && rest.ends_with("proto 67 metric 1024 pref medium");
     is_route || is_element && rest.contains(" node")
+}
+
+fn nodes_with_ipv6_source(state: &State) -> BTreeSet<&str> {
+    let sources = state.keys().filter(|line| is_ipv6_source(line));
+    let nodes = sources.filter_map(|line| Some(line.split_once(':')?.0));
+    nodes.collect()
+}
+
+/// The node of a line about the VXLAN device for IPv6, or about its rules.
+fn ipv6_device_node(line: &str) -> Option<&str> {
+    let (node, rest) = line.split_once(": ")?;
+    let is_filter = rest.starts_with("rule chain ") && rest.contains("vteps6 ");
+    let is_routing = rest.starts_with("rule-6 ") && rest.contains(" dport 6786 ");
+    (rest.contains("weft_v6") || is_filter || is_routing).then_some(node)
 }
 
 /// Whether a line is a counter, which outlives its rules, or belongs to a problem's running trace, or
@@ -137,4 +154,26 @@ fn generalise(word: &str) -> &str {
         _ if word.starts_with("vw") => "PORT",
         _ => word,
     }
+}
+
+/// The IPv6 device is a leftover unless a source on the same node explains it.
+pub(crate) fn ipv6_device_needs_a_source() -> Result<()> {
+    let device = [
+        "node2: weft_v6: BROADCAST MULTICAST UP LOWER_UP",
+        "node2: rule chain input expr protocol ip6 op == right from_vteps6 counter",
+        "node2: rule-6 32765: from all iif lo ipproto udp dport 6786 lookup NUMBER",
+    ];
+    let own = "node2: element weft from_vteps6 node1";
+    let other = "node1: element weft from_vteps6 node2";
+    let state = |lines: &[&str]| lines.iter().map(|line| ((*line).to_owned(), 1)).collect();
+    for (found, fresh, expected) in [
+        (&[own][..], &[][..], 0),
+        (&[], &[], device.len()),
+        (&[other], &[], device.len()),
+        (&[own], &[own], device.len()),
+    ] {
+        let lines = differences(&state(&[found, &device].concat()), &state(fresh));
+        ensure!(lines.len() == expected, "{found:?}, {fresh:?}: {lines:?}");
+    }
+    Ok(())
 }
