@@ -3,7 +3,8 @@
 //! A check sends a ping and then TCP. The ping takes the kernel's path, and has the program record
 //! the headers for TCP. A repeated segment passes as soon as that recording has expired. So a fault
 //! shows as TCP that needs repeats again and again, while pings need none.
-//! The tunnel then stops for a trial. It is to blame if that peer's TCP passes without it.
+//! The tunnel then stops for a trial. It is a suspect if that peer's TCP passes without it, and to
+//! blame if that happens again. Once is no evidence: an outage can begin between ping and TCP.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -35,6 +36,8 @@ pub(super) struct Fallback {
     trial: Option<(Target, Instant)>,
     /// The peers whose TCP has not passed since a trial began.
     unrelated: HashSet<Target>,
+    /// The peer whose TCP has passed in a trial, and not with the tunnel since.
+    suspected_by: Option<Target>,
     /// The end and the length of the last pause.
     pause: Option<(Instant, Duration)>,
 }
@@ -50,12 +53,13 @@ impl Fallback {
     ) -> bool {
         if lost == 0 {
             self.lost = 0;
-            self.unrelated.remove(&peer);
-            if self
-                .trial
-                .take_if(|(of, end)| *of == peer && now < *end)
-                .is_some()
-            {
+            let is_on_trial = self.trial.is_some_and(|(of, end)| of == peer && now < end);
+            let has_recovered = self.unrelated.remove(&peer);
+            if is_used {
+                self.suspected_by.take_if(|by| *by == peer);
+            }
+            if is_on_trial && has_recovered && self.suspected_by.replace(peer).is_some() {
+                self.trial = None;
                 self.begin_pause(now);
             }
         } else if is_used && !self.unrelated.contains(&peer) {
@@ -134,8 +138,29 @@ mod tests {
     }
 
     #[test]
+    fn outages_never_pause_a_tunnel_that_works() {
+        let (mut fallback, mut now) = (Fallback::default(), Instant::now());
+        for lost in MAX_LOST..=16 {
+            for passes in 1..8 {
+                assert!(fallback.checked(PEER, (lost, true), now));
+                for _ in 0..passes {
+                    fallback.checked(PEER, (0, false), now);
+                }
+                now += TUNNEL_TRIAL;
+                assert_eq!(fallback.reason(now), None, "{lost} lost, {passes} passes");
+                fallback.checked(PEER, (0, true), now);
+            }
+        }
+    }
+
+    #[test]
     fn each_pause_is_longer_unless_the_tunnel_has_worked_since() {
         let (mut fallback, mut now) = (Fallback::default(), Instant::now());
+        assert!(fallback.checked(PEER, (7, true), now));
+        fallback.checked(PEER, (0, false), now);
+        now += TUNNEL_TRIAL;
+        // Its path may differ.
+        fallback.checked(OTHER, (0, true), now);
         let minutes = |minutes: u64| Duration::from_secs(60 * minutes);
         for (worked, paused) in [(0, 10), (0, 80), (59, 640), (0, 5120), (60, 10)] {
             now += minutes(worked);
