@@ -1,6 +1,6 @@
 # Builds the image with Docker. deploy/image builds the same one without it:
-#   docker build -f deploy/Dockerfile -t weft:0.4.0 .
-#   docker save -o weft-0.4.0.tar weft:0.4.0
+#   docker build -f deploy/Dockerfile -t weft:0.5.0 .
+#   docker save -o weft-0.5.0.tar weft:0.5.0
 # The symbols of its binaries, for gdb, perf and addr2line:
 #   docker build -f deploy/Dockerfile --target debug -o symbols .
 FROM rust:1.100-bookworm AS build

@@ -1,7 +1,7 @@
 # kubectl apply -k deploy, or as a base of one's own:
 #
 #   resources: [path/to/deploy]
-#   images: [{name: weft, newName: registry.example/weft, newTag: 0.4.0}]
+#   images: [{name: weft, newName: registry.example/weft, newTag: 0.5.0}]
 #   patches:
 #     - patch: |-
 #         {apiVersion: v1, kind: ConfigMap, metadata: {name: weft-settings, namespace: kube-system},

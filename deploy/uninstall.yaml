@@ -35,7 +35,7 @@ spec:
           type: spc_t
       containers:
         - name: uninstall
-          image: weft:0.4.0
+          image: weft:0.5.0
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           command:

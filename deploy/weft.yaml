@@ -213,7 +213,7 @@ spec:
       initContainers:
         # weft replaces no other file of the node.
         - name: install-plugin
-          image: weft:0.4.0
+          image: weft:0.5.0
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           command: [/usr/local/bin/weft, install-cni, --plugin-only]
@@ -229,7 +229,7 @@ spec:
               mountPath: /opt/cni/bin
       containers:
         - name: weft
-          image: weft:0.4.0
+          image: weft:0.5.0
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           command: [/usr/local/bin/weft, run]

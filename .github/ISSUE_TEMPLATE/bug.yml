@@ -17,7 +17,7 @@ body:
     attributes:
       label: Version and platform
       description: The output of `weft version`, and where weft runs.
-      placeholder: weft 0.4.0, k3s 1.33 on Debian 12
+      placeholder: weft 0.5.0, k3s 1.33 on Debian 12
     validations:
       required: true
   - type: textarea

@@ -163,7 +163,7 @@ spec:
           type: spc_t
       initContainers:
         - name: install-plugin
-          image: weft:0.4.0
+          image: weft:0.5.0
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           command: [/usr/local/bin/weft, install-cni, --plugin-only]
@@ -179,7 +179,7 @@ spec:
               mountPath: /opt/cni/bin
       containers:
         - name: weft
-          image: weft:0.4.0
+          image: weft:0.5.0
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           command: [/usr/local/bin/weft, run]

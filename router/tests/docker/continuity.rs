@@ -169,7 +169,7 @@ fn steady_udp_clients_follow_a_restarted_container() {
     }
 }
 
-/// host3 runs the last release, which knows no health checks.
+/// host3 runs the last release.
 #[test]
 #[ignore = "needs a Docker host: .ci/full"]
 fn names_leave_out_unhealthy_replicas_unless_all_are() {
@@ -204,9 +204,9 @@ address.parse::<IpAddr>().unwrap()
     ] {
         hosts[host].run(&format!("docker exec web-{command}"));
         gives(0, "web", on_host1);
-        gives(0, "web.weft.internal", everywhere);
-        gives(1, "web.weft.internal", everywhere);
-        gives(2, "web.weft.internal", &[a, b, c]);
+        for client in 0..hosts.len() {
+            gives(client, "web.weft.internal", everywhere);
+        }
         gives(1, "web-b", &[b]);
     }
     hosts[2].run("docker run -d --network weft --name web-d --network-alias web box");

@@ -299,20 +299,11 @@ fn check_refusals(cluster: &Cluster) -> Result<()> {
     })
 }
 
-/// A trace follows a connection to the server that refuses it. A node that has not watched, because it
-/// runs the last release, is not blamed.
+/// A trace follows a connection to the server that refuses it.
 fn check_trace(cluster: &Cluster) -> Result<()> {
-    let nodes = &cluster.world.nodes;
-    let is_current = |node: &&Node| {
-        node.status()
-            .is_ok_and(|it| it.version == env!("CARGO_PKG_VERSION"))
-    };
-    let Some(asker) = nodes.iter().rfind(is_current) else {
-        return Ok(());
-    };
-    let are_current = [CLIENTS, SERVERS]
-        .iter()
-        .all(|node| is_current(&&nodes[*node]));
+    let mut nodes = zip(&cluster.world.nodes, &cluster.executables);
+    let asker = nodes.rfind(|(_, weft)| **weft == cluster.tested);
+    let (asker, _) = asker.context("all nodes run the last release")?;
     let family = cluster.families().last().context("no family")?;
     let to = SocketAddr::from((address(cluster.open(), family), 12));
     let request = TraceRequest {
@@ -337,7 +328,7 @@ fn check_trace(cluster: &Cluster) -> Result<()> {
             .causes()
             .iter()
             .any(|step| step.text.starts_with("reset by"));
-        ensure!(is_refused || !are_current, "{report:#?}");
+        ensure!(is_refused, "{report:#?}");
         Ok(())
     })?;
     // A bad underlay may lose packets, and no node drops any.

@@ -24,7 +24,7 @@ use node::kernel_path::Reason;
 use crate::case::Case;
 use crate::line::Line;
 use crate::underlay::{Shape, switch};
-use crate::values::{Carrier, LEFTOVER_NAT, OLD_PEER, UPDATE, old_executable};
+use crate::values::{Carrier, OLD_PEER, UPDATE, old_executable};
 
 /// The nodes, as indexes. The third one is also the relay.
 pub(crate) const THIRD: usize = 0;
@@ -103,15 +103,7 @@ impl Cluster {
             line = case.underlay.build(world)?;
             let network = [case.path.network, case.host.network].join("\n");
             shell(&switch(world)?, &network)?;
-            // weft 0.3 does not override it.
-            let has_last_release =
-                [UPDATE.name, OLD_PEER.name, "last_release"].contains(&case.event.name);
-            let leftover = if case.host.name == "masquerade" && !has_last_release {
-                LEFTOVER_NAT
-            } else {
-                ""
-            };
-            let script = [CLEAN, case.host.nodes, leftover].join("\n");
+            let script = [CLEAN, case.host.nodes].join("\n");
             let mut nodes = world.nodes.iter();
             nodes.try_for_each(|node| shell(&node.netns, &script).map(drop))
         };

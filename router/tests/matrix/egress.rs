@@ -17,7 +17,6 @@ use crate::case::Case;
 use crate::cluster::{CLIENTS, Cluster, SERVERS, THIRD, address, status, wait};
 use crate::traffic::forbidden::Forbidden;
 use crate::underlay::{assign, switch};
-use crate::values::OLD_PEER;
 
 /// The switch's number on the underlay.
 const OUTSIDE: u16 = 99;
@@ -55,10 +54,8 @@ fn check(cluster: &mut Cluster) -> Result<()> {
         shell(&outside, &assign(server, "underlay"))?;
     }
     bind(cluster, sources, servers)?;
-    let has_old_peer = cluster.case.event.name == OLD_PEER.name;
     let leave = |cluster: &Cluster| {
-        let mut pods = vec![cluster.client(), cluster.standby()];
-        pods.extend((!has_old_peer).then(|| cluster.open()));
+        let pods = [cluster.client(), cluster.standby(), cluster.open()];
         for (pod, family) in pods.iter().flat_map(|pod| [(pod, 0), (pod, 1)]) {
             await_source(pod, &outside, servers[family], sources[family])?;
         }
@@ -92,9 +89,8 @@ fn check(cluster: &mut Cluster) -> Result<()> {
     }
     wait(|| {
         let conditions = status(&cluster.world.nodes[CLIENTS])?.conditions;
-        let mut ignored = conditions.iter().filter(|one| one.name == "egress_ignored");
-        let is_named = ignored.any(|one| one.message.contains("node3"));
-        ensure!(is_named == has_old_peer, "{conditions:?}");
+        let is_ignored = conditions.iter().any(|one| one.name == "egress_ignored");
+        ensure!(!is_ignored, "{conditions:?}");
         cluster.check_health()
     })
 }

@@ -43,14 +43,15 @@ fn check(cluster: &mut Cluster) -> Result<()> {
     let name = cluster.world.nodes[SERVERS].layout.name.clone();
     let bystanders = Datagrams::start(cluster.client(), cluster.standby(), 0)?;
     if cluster.case.event.name == UPDATE.name {
-        convert(cluster, &name)?;
-    } else {
-        let refusal = weft(cluster, SERVERS, &["remove", "node2"]).err();
-        let refusal = refusal.context("a member has removed another")?.to_string();
-        ensure!(refusal.contains("only the admin node1"), "{refusal}");
-        // It ignores the member list.
-        weft(cluster, SERVERS, &["admin", &name])?;
+        // Both other nodes keep the last release.
+        cluster.executables[THIRD].clone_from(&cluster.tested);
+        cluster.restart(THIRD, Signal::SIGTERM, Duration::ZERO)?;
     }
+    let refusal = weft(cluster, SERVERS, &["remove", "node2"]).err();
+    let refusal = refusal.context("a member has removed another")?.to_string();
+    ensure!(refusal.contains("only the admin node1"), "{refusal}");
+    // It ignores the member list.
+    weft(cluster, SERVERS, &["admin", &name])?;
     let mut flows = Vec::new();
     for family in cluster.families() {
         for member in [cluster.client(), cluster.standby()] {
@@ -91,20 +92,6 @@ fn check(cluster: &mut Cluster) -> Result<()> {
     is_silent()?;
     wait(|| check_members(cluster))?;
     bystanders.end(0)
-}
-
-/// Updates the members one by one. The stolen node keeps the last release.
-fn convert(cluster: &mut Cluster, stolen: &str) -> Result<()> {
-    for node in [THIRD, CLIENTS] {
-        cluster.executables[node].clone_from(&cluster.tested);
-        cluster.restart(node, Signal::SIGTERM, Duration::ZERO)?;
-        if node == THIRD {
-            let refusal = weft(cluster, THIRD, &["remove", stolen]).err();
-            let refusal = refusal.context("node2 would let it in")?.to_string();
-            ensure!(refusal.contains("node2 is too old"), "{refusal}");
-        }
-    }
-    Ok(())
 }
 
 /// The others have forgotten the node, freed its addresses, and are healthy.

@@ -297,10 +297,6 @@ fn service(probe: &mut Probe<'_>) -> Result<()> {
 
 /// A machine beside the servers' node, that node, and a pod on it reach a `hostPort`.
 pub(crate) fn check_host_port(cluster: &Cluster) -> Result<()> {
-    // weft 0.3 leaves these ports to `portmap`.
-    if cluster.executables[SERVERS] != cluster.tested {
-        return Ok(());
-    }
     let (world, underlay) = (&cluster.world, cluster.case.underlay);
     let ports = json!({ "portMappings": [{ "hostPort": 8080, "containerPort": 80 }] });
     let pod = extra_pod(cluster, 5, &ports)?;
@@ -379,11 +375,7 @@ fn check_shortcut(cluster: &Cluster) -> Result<()> {
             near.set_read_timeout(far.read_timeout()?)?;
             Ok(near.recv_from(&mut []).map(drop)?)
         })?;
-        // The default of the last release is `off`.
-        let is_on = cluster.case.path.shortcut.setting().is_some();
-        let has_it =
-            |node: &usize| is_on || cluster.executables[*node] == cluster.executables[CLIENTS];
-        for node in [CLIENTS, SERVERS].into_iter().filter(has_it) {
+        for node in [CLIENTS, SERVERS] {
             let node = &cluster.world.nodes[node];
             wait(|| {
                 let before = tracked_packets(&node.netns, target.port())?;
