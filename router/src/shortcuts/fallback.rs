@@ -4,7 +4,7 @@
 //! the headers for TCP. A repeated segment passes as soon as that recording has expired. So a fault
 //! shows as TCP that needs repeats again and again, while pings need none.
 //! The tunnel then stops for a trial. It is a suspect if that peer's TCP passes without it, and to
-//! blame if that happens again. Once is no evidence: an outage can begin between ping and TCP.
+//! blame if that soon happens again. Once is no evidence: an outage can begin between ping and TCP.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -17,6 +17,10 @@ use wire::PeerId;
 const MAX_LOST: usize = 6;
 /// Seven turns of the health checks of a link in use, in which a peer with the same card stops its own tunnel.
 pub const TUNNEL_TRIAL: Duration = Duration::from_secs(21);
+/// A trial counts with the next one only within this time. A fault returns with the next checks.
+const SUSPICION_LIFETIME: Duration = Duration::from_secs(600);
+/// Trials that pause a tunnel although it works between them. Outages rarely cause even one.
+const MAX_TRIALS: u32 = 5;
 /// The first pause. Each later one is longer, because an attempt costs pods some seconds.
 const FIRST_PAUSE: Duration = Duration::from_secs(600);
 const GROWTH: u32 = 8;
@@ -36,10 +40,19 @@ pub(super) struct Fallback {
     trial: Option<(Target, Instant)>,
     /// The peers whose TCP has not passed since a trial began.
     unrelated: HashSet<Target>,
-    /// The peer whose TCP has passed in a trial, and not with the tunnel since.
-    suspected_by: Option<Target>,
+    suspicion: Option<Suspicion>,
     /// The end and the length of the last pause.
     pause: Option<(Instant, Duration)>,
+}
+
+/// The recent trials in which TCP has passed without the tunnel.
+#[derive(Debug)]
+struct Suspicion {
+    /// The peer of the last one, until its TCP passes with the tunnel.
+    peer: Option<Target>,
+    /// Their number since the last pause.
+    trials: u32,
+    expiry: Instant,
 }
 
 impl Fallback {
@@ -55,12 +68,11 @@ impl Fallback {
             self.lost = 0;
             let is_on_trial = self.trial.is_some_and(|(of, end)| of == peer && now < end);
             let has_recovered = self.unrelated.remove(&peer);
-            if is_used {
-                self.suspected_by.take_if(|by| *by == peer);
+            if is_used && let Some(suspicion) = &mut self.suspicion {
+                suspicion.peer.take_if(|of| *of == peer);
             }
-            if is_on_trial && has_recovered && self.suspected_by.replace(peer).is_some() {
-                self.trial = None;
-                self.begin_pause(now);
+            if is_on_trial && has_recovered {
+                self.suspect(peer, now);
             }
         } else if is_used && !self.unrelated.contains(&peer) {
             self.lost += lost;
@@ -76,7 +88,24 @@ impl Fallback {
         begins
     }
 
-    fn begin_pause(&mut self, now: Instant) {
+    /// Counts a trial against the tunnel, and pauses the tunnel if that is enough.
+    fn suspect(&mut self, peer: Target, now: Instant) {
+        let earlier = self.suspicion.take().filter(|it| now < it.expiry);
+        let is_in_a_row = earlier.as_ref().is_some_and(|it| it.peer.is_some());
+        let trials = earlier.map_or(0, |it| it.trials) + 1;
+        let (trials, since) = match is_in_a_row || trials >= MAX_TRIALS {
+            true => (0, self.begin_pause(now)),
+            false => (trials, now),
+        };
+        self.suspicion = Some(Suspicion {
+            peer: Some(peer),
+            trials,
+            expiry: since + SUSPICION_LIFETIME,
+        });
+    }
+
+    /// Returns the end of the pause.
+    fn begin_pause(&mut self, now: Instant) -> Instant {
         let last = self.pause.filter(|(end, _)| now < *end + FORGOTTEN_AFTER);
         let length = last.map_or(FIRST_PAUSE, |(_, last)| MAX_PAUSE.min(last * GROWTH));
         tracing::warn!(
@@ -84,7 +113,8 @@ impl Fallback {
             ?length,
             "shortcut's tunnel paused"
         );
-        self.pause = Some((now + length, length));
+        (self.trial, self.pause) = (None, Some((now + length, length)));
+        now + length
     }
 
     /// Why the tunnel has stopped, if it has.
@@ -103,6 +133,10 @@ impl Fallback {
 #[cfg(test)]
 mod tests {
     use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+    use proptest::collection::vec;
+    use proptest::prelude::*;
+    use proptest::sample::select;
 
     use super::*;
 
@@ -137,35 +171,61 @@ mod tests {
         assert!(fallback.checked(PEER, (16, true), now));
     }
 
-    #[test]
-    fn outages_never_pause_a_tunnel_that_works() {
-        let (mut fallback, mut now) = (Fallback::default(), Instant::now());
-        for lost in MAX_LOST..=16 {
-            for passes in 1..8 {
-                assert!(fallback.checked(PEER, (lost, true), now));
-                for _ in 0..passes {
-                    fallback.checked(PEER, (0, false), now);
+    /// A check loses TCP, and the next one passes in the trial. Returns the end of the trial.
+    fn pass_trial(fallback: &mut Fallback, peer: Target, now: Instant) -> Instant {
+        assert!(fallback.checked(peer, (MAX_LOST, true), now));
+        fallback.checked(peer, (0, false), now);
+        now + TUNNEL_TRIAL
+    }
+
+    proptest! {
+        /// A peer may leave after its outage, or be checked only much later.
+        #[test]
+        fn rare_outages_never_pause_the_tunnel(
+            outages in vec((select(&[PEER, OTHER]), 0..3600u64, any::<bool>()), 1..20),
+        ) {
+            let (mut fallback, mut now) = (Fallback::default(), Instant::now());
+            for (peer, secs, is_checked_again) in outages {
+                now = pass_trial(&mut fallback, peer, now);
+                prop_assert_eq!(fallback.reason(now), None);
+                if is_checked_again {
+                    fallback.checked(peer, (0, true), now);
                 }
-                now += TUNNEL_TRIAL;
-                assert_eq!(fallback.reason(now), None, "{lost} lost, {passes} passes");
-                fallback.checked(PEER, (0, true), now);
+                now += SUSPICION_LIFETIME + Duration::from_secs(secs);
+            }
+        }
+
+        #[test]
+        fn tunnel_that_works_between_trials_is_paused_only_after_many(
+            trials in vec((select(&[PEER, OTHER]), 0..570u64, 0..8), MAX_TRIALS as usize),
+        ) {
+            let (mut fallback, mut now) = (Fallback::default(), Instant::now());
+            for (number, (peer, secs, passes)) in (1..).zip(trials) {
+                let end = pass_trial(&mut fallback, peer, now);
+                for _ in 0..passes {
+                    fallback.checked(peer, (0, false), now);
+                }
+                prop_assert_eq!(fallback.reason(end).is_some(), number == MAX_TRIALS);
+                fallback.checked(peer, (0, true), end);
+                now = end + Duration::from_secs(secs);
             }
         }
     }
 
     #[test]
     fn each_pause_is_longer_unless_the_tunnel_has_worked_since() {
-        let (mut fallback, mut now) = (Fallback::default(), Instant::now());
-        assert!(fallback.checked(PEER, (7, true), now));
-        fallback.checked(PEER, (0, false), now);
-        now += TUNNEL_TRIAL;
+        let mut fallback = Fallback::default();
+        let mut now = pass_trial(&mut fallback, PEER, Instant::now());
         // Its path may differ.
         fallback.checked(OTHER, (0, true), now);
         let minutes = |minutes: u64| Duration::from_secs(60 * minutes);
         for (worked, paused) in [(0, 10), (0, 80), (59, 640), (0, 5120), (60, 10)] {
             now += minutes(worked);
-            assert!(fallback.checked(PEER, (7, true), now));
-            fallback.checked(PEER, (0, false), now);
+            if minutes(worked) >= SUSPICION_LIFETIME {
+                now = pass_trial(&mut fallback, PEER, now);
+                assert_eq!(fallback.reason(now), None);
+            }
+            pass_trial(&mut fallback, PEER, now);
             now += minutes(paused);
             assert!(fallback.reason(now - minutes(1)).is_some());
             assert_eq!(fallback.reason(now), None);
