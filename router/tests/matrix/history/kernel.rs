@@ -86,7 +86,8 @@ fn is_ipv6_source(line: &str) -> bool {
     let (_, rest) = line.split_once(": ").unwrap_or_default();
     let is_element = rest.contains("vteps6 ") || rest.contains("kernel_peers6 ");
     let is_route = rest.starts_with("node") && rest.ends_with("proto 67 metric 1024 pref medium");
-    is_route || is_element && rest.contains(" node")
+    // A route through the bridge takes pods to a relayed node.
+    is_route && !rest.contains(" dev weft ") || is_element && rest.contains(" node")
 }
 
 fn nodes_with_ipv6_source(state: &State) -> BTreeSet<&str> {
@@ -165,12 +166,16 @@ pub(crate) fn ipv6_device_needs_a_source() -> Result<()> {
     ];
     let own = "node2: element weft from_vteps6 node1";
     let other = "node1: element weft from_vteps6 node2";
+    let copy = "node2: node1 dev eth0 table NUMBER proto 67 metric 1024 pref medium";
+    let relayed = "node2: node3 via IPv6 dev weft table NUMBER proto 67 metric 1024 pref medium";
     let state = |lines: &[&str]| lines.iter().map(|line| ((*line).to_owned(), 1)).collect();
     for (found, fresh, expected) in [
         (&[own][..], &[][..], 0),
         (&[], &[], device.len()),
         (&[other], &[], device.len()),
         (&[own], &[own], device.len()),
+        (&[own, copy, relayed], &[relayed], 0),
+        (&[relayed], &[], device.len() + 1),
     ] {
         let lines = differences(&state(&[found, &device].concat()), &state(fresh));
         ensure!(lines.len() == expected, "{found:?}, {fresh:?}: {lines:?}");
