@@ -172,9 +172,8 @@ impl Cluster {
 
     /// Ends a router, starts it again after `away`, and waits for the path.
     pub(crate) fn restart(&mut self, node: usize, signal: Signal, away: Duration) -> Result<()> {
-        let is_current = status(&self.world.nodes[node])?.version == env!("CARGO_PKG_VERSION");
         self.world.end_router(node, signal)?;
-        if signal == Signal::SIGTERM && is_current {
+        if signal == Signal::SIGTERM {
             wait(|| self.check_missed(node))?;
         }
         thread::sleep(away);

@@ -43,14 +43,14 @@ fn check(cluster: &mut Cluster) -> Result<()> {
     let name = cluster.world.nodes[SERVERS].layout.name.clone();
     let bystanders = Datagrams::start(cluster.client(), cluster.standby(), 0)?;
     if cluster.case.event.name == UPDATE.name {
-        // Both other nodes keep the last release.
+        // Only the admin is updated.
         cluster.executables[THIRD].clone_from(&cluster.tested);
         cluster.restart(THIRD, Signal::SIGTERM, Duration::ZERO)?;
     }
     let refusal = weft(cluster, SERVERS, &["remove", "node2"]).err();
     let refusal = refusal.context("a member has removed another")?.to_string();
     ensure!(refusal.contains("only the admin node1"), "{refusal}");
-    // It ignores the member list.
+    // The stolen node ignores the member list.
     weft(cluster, SERVERS, &["admin", &name])?;
     let mut flows = Vec::new();
     for family in cluster.families() {

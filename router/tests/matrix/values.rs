@@ -228,12 +228,12 @@ const LINK_LOST: Duration = Duration::from_secs(10);
 const DOCKER: &str = include_str!("hosts/docker.sh");
 const FIREWALLD: &str = include_str!("hosts/firewalld.sh");
 const UFW: &str = include_str!("hosts/ufw.sh");
-/// With kube-proxy's mark, weft leaves routed packets to the loop's rule. The last rule is what
-/// flannel leaves on a node, and would hide all clients.
+/// With kube-proxy's mark, weft leaves routed packets to the rule for eth0.
 const MASQUERADE: &str = "for program in iptables ip6tables; do
     $program -t mangle -A FORWARD -o eth0 -j MARK --or-mark 0x4000
     $program -t nat -A POSTROUTING -o eth0 -j MASQUERADE
 done
+# flannel leaves this rule on a node. It would hide all clients.
 iptables -t nat -A POSTROUTING -s 10.32.0.0/12 ! -d 224.0.0.0/4 -j MASQUERADE";
 const RP_FILTER: &str = "sysctl -q net.ipv4.conf.all.rp_filter=1 net.ipv4.conf.default.rp_filter=1";
 const ONLY_PORTS: &str = "nft 'table bridge only_ports { chain forward {

@@ -75,7 +75,7 @@ fn new_pod_has_its_qdisc_from_the_start() {
     }
 }
 
-/// Nobody would read new rules, and the last release cannot remove the program.
+/// Without a router, nobody would read other programs' new rules.
 #[test]
 #[ignore = "needs root: .ci/run"]
 fn stops_without_its_router_and_is_replaced_by_the_next() {
