@@ -3,8 +3,8 @@
 //! A check sends a ping and then TCP. The ping takes the kernel's path, and has the program record
 //! the headers for TCP. A repeated segment passes as soon as that recording has expired. So a fault
 //! shows as TCP that needs repeats again and again, while pings need none.
-//! The tunnel then stops for a trial. It is a suspect if that peer's TCP passes without it, and to
-//! blame if that soon happens again. Once is no evidence: an outage can begin between ping and TCP.
+//! The tunnel then stops for a trial, and fails the trial if that peer's TCP passes meanwhile. A
+//! pause needs several failed trials, because an outage can begin between ping and TCP.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -17,9 +17,9 @@ use wire::PeerId;
 const MAX_LOST: usize = 6;
 /// Seven turns of the health checks of a link in use, in which a peer with the same card stops its own tunnel.
 pub const TUNNEL_TRIAL: Duration = Duration::from_secs(21);
-/// A trial counts with the next one only within this time. A fault returns with the next checks.
-const SUSPICION_LIFETIME: Duration = Duration::from_secs(600);
-/// Trials that pause a tunnel although it works between them. Outages rarely cause even one.
+/// Failed trials that are further apart are not counted together.
+const MAX_TRIAL_GAP: Duration = Duration::from_secs(600);
+/// Failed trials that pause a tunnel although it works in between.
 const MAX_TRIALS: u32 = 5;
 /// The first pause. Each later one is longer, because an attempt costs pods some seconds.
 const FIRST_PAUSE: Duration = Duration::from_secs(600);
@@ -40,19 +40,19 @@ pub(super) struct Fallback {
     trial: Option<(Target, Instant)>,
     /// The peers whose TCP has not passed since a trial began.
     unrelated: HashSet<Target>,
-    suspicion: Option<Suspicion>,
+    last_failure: Option<FailedTrial>,
     /// The end and the length of the last pause.
     pause: Option<(Instant, Duration)>,
 }
 
-/// The recent trials in which TCP has passed without the tunnel.
-#[derive(Debug)]
-struct Suspicion {
-    /// The peer of the last one, until its TCP passes with the tunnel.
+/// A trial in which TCP has passed without the tunnel.
+#[derive(Debug, Clone, Copy)]
+struct FailedTrial {
+    /// The trial's peer, until its TCP passes with the tunnel.
     peer: Option<Target>,
-    /// Their number since the last pause.
-    trials: u32,
-    expiry: Instant,
+    /// The number of failed trials since the last [`MAX_TRIAL_GAP`] without any.
+    count: u32,
+    at: Instant,
 }
 
 impl Fallback {
@@ -68,11 +68,11 @@ impl Fallback {
             self.lost = 0;
             let is_on_trial = self.trial.is_some_and(|(of, end)| of == peer && now < end);
             let has_recovered = self.unrelated.remove(&peer);
-            if is_used && let Some(suspicion) = &mut self.suspicion {
-                suspicion.peer.take_if(|of| *of == peer);
+            if is_used && let Some(failure) = &mut self.last_failure {
+                failure.peer.take_if(|of| *of == peer);
             }
             if is_on_trial && has_recovered {
-                self.suspect(peer, now);
+                self.count_failure(peer, now);
             }
         } else if is_used && !self.unrelated.contains(&peer) {
             self.lost += lost;
@@ -88,24 +88,26 @@ impl Fallback {
         begins
     }
 
-    /// Counts a trial against the tunnel, and pauses the tunnel if that is enough.
-    fn suspect(&mut self, peer: Target, now: Instant) {
-        let earlier = self.suspicion.take().filter(|it| now < it.expiry);
-        let is_in_a_row = earlier.as_ref().is_some_and(|it| it.peer.is_some());
-        let trials = earlier.map_or(0, |it| it.trials) + 1;
-        let (trials, since) = match is_in_a_row || trials >= MAX_TRIALS {
-            true => (0, self.begin_pause(now)),
-            false => (trials, now),
-        };
-        self.suspicion = Some(Suspicion {
+    /// Counts a failed trial, and pauses the tunnel if it is to blame.
+    fn count_failure(&mut self, peer: Target, now: Instant) {
+        let last = self.last_failure;
+        let recent = last.filter(|last| now < last.at + MAX_TRIAL_GAP);
+        // In a large cluster, two checks of one peer can be an hour apart.
+        let is_in_a_row = last.is_some_and(|last| last.peer == Some(peer))
+            || recent.is_some_and(|last| last.peer.is_some());
+        let count = recent.map_or(0, |last| last.count) + 1;
+        self.last_failure = Some(FailedTrial {
             peer: Some(peer),
-            trials,
-            expiry: since + SUSPICION_LIFETIME,
+            count,
+            at: now,
         });
+        if is_in_a_row || count >= MAX_TRIALS {
+            self.trial = None;
+            self.begin_pause(now);
+        }
     }
 
-    /// Returns the end of the pause.
-    fn begin_pause(&mut self, now: Instant) -> Instant {
+    fn begin_pause(&mut self, now: Instant) {
         let last = self.pause.filter(|(end, _)| now < *end + FORGOTTEN_AFTER);
         let length = last.map_or(FIRST_PAUSE, |(_, last)| MAX_PAUSE.min(last * GROWTH));
         tracing::warn!(
@@ -113,8 +115,7 @@ impl Fallback {
             ?length,
             "shortcut's tunnel paused"
         );
-        (self.trial, self.pause) = (None, Some((now + length, length)));
-        now + length
+        self.pause = Some((now + length, length));
     }
 
     /// Why the tunnel has stopped, if it has.
@@ -172,7 +173,7 @@ mod tests {
     }
 
     /// A check loses TCP, and the next one passes in the trial. Returns the end of the trial.
-    fn pass_trial(fallback: &mut Fallback, peer: Target, now: Instant) -> Instant {
+    fn fail_trial(fallback: &mut Fallback, peer: Target, now: Instant) -> Instant {
         assert!(fallback.checked(peer, (MAX_LOST, true), now));
         fallback.checked(peer, (0, false), now);
         now + TUNNEL_TRIAL
@@ -181,18 +182,29 @@ mod tests {
     proptest! {
         /// A peer may leave after its outage, or be checked only much later.
         #[test]
-        fn rare_outages_never_pause_the_tunnel(
-            outages in vec((select(&[PEER, OTHER]), 0..3600u64, any::<bool>()), 1..20),
-        ) {
+        fn rare_outages_never_pause_the_tunnel(outages in vec((0..3600u64, any::<bool>()), 1..20)) {
             let (mut fallback, mut now) = (Fallback::default(), Instant::now());
-            for (peer, secs, is_checked_again) in outages {
-                now = pass_trial(&mut fallback, peer, now);
+            let mut peers = [PEER, OTHER];
+            for (secs, is_checked_again) in outages {
+                now = fail_trial(&mut fallback, peers[0], now);
                 prop_assert_eq!(fallback.reason(now), None);
                 if is_checked_again {
-                    fallback.checked(peer, (0, true), now);
+                    fallback.checked(peers[0], (0, true), now);
+                } else {
+                    peers.reverse();
                 }
-                now += SUSPICION_LIFETIME + Duration::from_secs(secs);
+                now += MAX_TRIAL_GAP + Duration::from_secs(secs);
             }
+        }
+
+        #[test]
+        fn second_failure_in_a_row_pauses_the_tunnel(
+            (second, secs) in prop_oneof![(Just(PEER), 0..36_000u64), (Just(OTHER), 0..570u64)],
+        ) {
+            let mut fallback = Fallback::default();
+            let end = fail_trial(&mut fallback, PEER, Instant::now());
+            let end = fail_trial(&mut fallback, second, end + Duration::from_secs(secs));
+            prop_assert!(fallback.reason(end).is_some());
         }
 
         #[test]
@@ -201,7 +213,7 @@ mod tests {
         ) {
             let (mut fallback, mut now) = (Fallback::default(), Instant::now());
             for (number, (peer, secs, passes)) in (1..).zip(trials) {
-                let end = pass_trial(&mut fallback, peer, now);
+                let end = fail_trial(&mut fallback, peer, now);
                 for _ in 0..passes {
                     fallback.checked(peer, (0, false), now);
                 }
@@ -215,17 +227,13 @@ mod tests {
     #[test]
     fn each_pause_is_longer_unless_the_tunnel_has_worked_since() {
         let mut fallback = Fallback::default();
-        let mut now = pass_trial(&mut fallback, PEER, Instant::now());
+        let mut now = fail_trial(&mut fallback, PEER, Instant::now());
         // Its path may differ.
         fallback.checked(OTHER, (0, true), now);
         let minutes = |minutes: u64| Duration::from_secs(60 * minutes);
         for (worked, paused) in [(0, 10), (0, 80), (59, 640), (0, 5120), (60, 10)] {
             now += minutes(worked);
-            if minutes(worked) >= SUSPICION_LIFETIME {
-                now = pass_trial(&mut fallback, PEER, now);
-                assert_eq!(fallback.reason(now), None);
-            }
-            pass_trial(&mut fallback, PEER, now);
+            fail_trial(&mut fallback, PEER, now);
             now += minutes(paused);
             assert!(fallback.reason(now - minutes(1)).is_some());
             assert_eq!(fallback.reason(now), None);
