@@ -17,7 +17,7 @@ use wire::PeerId;
 const MAX_LOST: usize = 6;
 /// Seven turns of the health checks of a link in use, in which a peer with the same card stops its own tunnel.
 pub const TUNNEL_TRIAL: Duration = Duration::from_secs(21);
-/// Failed trials that are further apart are not counted together.
+/// Failed trials that are further apart count together only if one peer has both in a row.
 const MAX_TRIAL_GAP: Duration = Duration::from_secs(600);
 /// Failed trials that pause a tunnel although it works in between.
 const MAX_TRIALS: u32 = 5;
@@ -50,7 +50,7 @@ pub(super) struct Fallback {
 struct FailedTrial {
     /// The trial's peer, until its TCP passes with the tunnel.
     peer: Option<Target>,
-    /// The number of failed trials since the last [`MAX_TRIAL_GAP`] without any.
+    /// The length of its series of failed trials. A gap of [`MAX_TRIAL_GAP`] ends a series.
     count: u32,
     at: Instant,
 }
@@ -209,14 +209,16 @@ mod tests {
 
         #[test]
         fn tunnel_that_works_between_trials_is_paused_only_after_many(
-            trials in vec((select(&[PEER, OTHER]), 0..570u64, 0..8), MAX_TRIALS as usize),
+            trials in vec((select(&[PEER, OTHER]), 0..570u64, 1..8), MAX_TRIALS as usize),
+            lost in MAX_LOST..=16,
         ) {
             let (mut fallback, mut now) = (Fallback::default(), Instant::now());
             for (number, (peer, secs, passes)) in (1..).zip(trials) {
-                let end = fail_trial(&mut fallback, peer, now);
+                prop_assert!(fallback.checked(peer, (lost, true), now));
                 for _ in 0..passes {
                     fallback.checked(peer, (0, false), now);
                 }
+                let end = now + TUNNEL_TRIAL;
                 prop_assert_eq!(fallback.reason(end).is_some(), number == MAX_TRIALS);
                 fallback.checked(peer, (0, true), end);
                 now = end + Duration::from_secs(secs);
