@@ -161,7 +161,7 @@ fn latest_first(mut all: Vec<DeniedConnection>) -> Vec<DeniedConnection> {
     all
 }
 
-/// Prints what can be translated. Fails if something cannot.
+/// Prints what can be translated, unless that allows more. Fails if something cannot.
 fn import(file: &Path) -> ExitCode {
     let Some(text) = read(file) else {
         return ExitCode::FAILURE;
@@ -178,9 +178,15 @@ fn import(file: &Path) -> ExitCode {
         }
     };
     let translation = policy::calico::translate(documents);
-    print!("{}", translation.manifests);
     for note in &translation.notes {
         print_error(control::shortened(note.to_string()));
+    }
+    match translation.notes.iter().any(|note| note.allows_more) {
+        true => print_error(
+            "printed nothing, because the result would allow more than Calico: change or remove \
+             these rules, and import again",
+        ),
+        false => print!("{}", translation.manifests),
     }
     match translation.notes.is_empty() {
         true => ExitCode::SUCCESS,
