@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
-use control::{COMPOSE_PROJECT, Lookup, NameStatus, Network, Ranges};
+use control::{COMPOSE_PROJECT, COMPOSE_SERVICE, Lookup, NameStatus, Network, Ranges};
 use policy::{Labels, Pod};
 
 use super::KnownServices;
@@ -69,6 +69,18 @@ impl View {
 /// The Compose project of a container.
 pub(super) fn project(pod: &Pod) -> Option<&str> {
     pod.labels.get(COMPOSE_PROJECT).map(String::as_str)
+}
+
+/// Whether a container has this name only within its project. Any project may have a `db`, also one
+/// that is yet to start it. A container's own name is for all, as is an alias that has a dot or the
+/// project's name.
+fn is_private(pod: &Pod, name: &str) -> bool {
+    let is_service = pod
+        .labels
+        .get(COMPOSE_SERVICE)
+        .is_some_and(|is| is.eq_ignore_ascii_case(name));
+    let is_qualified = |project| !is_service && (name.contains(project) || name.contains('.'));
+    !pod.name.eq_ignore_ascii_case(name) && project(pod).is_some_and(|own| !is_qualified(own))
 }
 
 /// Whether a container has no health check that fails.
@@ -227,7 +239,8 @@ impl Directory {
         (client.project == view.project).then_some(client)
     }
 
-    /// Whether several projects have or have had this name. `docker run` counts as one.
+    /// Whether the clients on this host may mean different containers by this name: several projects
+    /// have or have had it, or another than its own has containers here. `docker run` counts as one.
     pub(super) fn is_contested(&self, name: &str) -> bool {
         self.stems(name).any(|stem| {
             let running = self.find(stem).map(project);
@@ -238,8 +251,18 @@ impl Directory {
                 .map(Some)
                 .chain(running)
                 .chain(local);
+            let here = || {
+                self.docker
+                    .containers
+                    .iter()
+                    .filter_map(|one| one.project.as_deref())
+            };
+            let is_hidden = |pod: &Pod| {
+                is_private(pod, stem) && here().any(|other| Some(other) != project(pod))
+            };
             all.next()
                 .is_some_and(|first| all.any(|other| other != first))
+                || self.find(stem).any(is_hidden)
         })
     }
 
@@ -269,6 +292,7 @@ impl Directory {
             let is_reserved = self.belongs_to(name, NO_PROJECT);
             let is_named = |pod: &Pod| pod.name.eq_ignore_ascii_case(name);
             pods.retain(|pod| !is_reserved || project(pod).is_none() || is_named(pod));
+            pods.retain(|pod| own.is_none() || !is_private(pod, name));
             prefer(&mut pods, |pod| project(pod).is_none());
             prefer(&mut pods, |pod| pod.namespace == view.namespace);
         }

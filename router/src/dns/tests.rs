@@ -69,6 +69,12 @@ impl Container {
         self.names.iter().any(|own| own == name)
     }
 
+    /// Whether it has this name only for its project, and for clients outside of any.
+    fn keeps(&self, name: &str) -> bool {
+        let is_public = name == self.pod.name || name == "s3.example.test";
+        self.has(name) && project(&self.pod).is_some() && !is_public
+    }
+
     fn in_docker(&self) -> LocalContainer {
         LocalContainer {
             project: project(&self.pod).map(str::to_owned),
@@ -378,6 +384,9 @@ fn promised(all: &[Container], running: usize, asker: &Container, name: &str) ->
     if let Some(owner) = [own, None].into_iter().find(has_had) {
         return Some(of(owner));
     }
+    if own.is_some() && named().all(|one| one.keeps(name)) {
+        return Some(Lookup::Unknown);
+    }
     let projects: BTreeSet<_> = named().map(|one| project(&one.pod)).collect();
     match Vec::from_iter(projects)[..] {
         [] => Some(Lookup::Unknown),
@@ -458,10 +467,11 @@ proptest! {
             for name in all.iter().flat_map(|one| &one.names) {
                 let (Ok(found) | Err(Pending(found))) = names.attempt(name, client);
                 if matches!(found, Lookup::Ambiguous(_)) {
-                    prop_assert!(all.iter().filter(|one| one.has(name)).count() > 1);
+                    let is_shared = all.iter().filter(|one| one.has(name)).count() > 1;
+                    prop_assert!(is_shared || all.iter().any(|one| one.keeps(name)));
                     continue;
                 }
-                for asker in &all {
+                for asker in all[..running].iter().filter(|one| &*one.pod.node == "a") {
                     prop_assert_eq!(Some(found.clone()), promised(&all, running, asker, name));
                 }
             }

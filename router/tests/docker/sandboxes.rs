@@ -56,7 +56,8 @@ fn neighbours_database_is_never_given() {
     for tcp in [false, true] {
         finds(&shop, EMBEDDED, "example.test", tcp, &[NAS]);
         finds(&blog, EMBEDDED, "db", tcp, &[blog_db]);
-        finds(&blog, EMBEDDED, "web", tcp, &[web]);
+        finds(&blog, EMBEDDED, "shop-web-1", tcp, &[web]);
+        look_up(&blog, EMBEDDED, "web", tcp).unwrap_err();
         look_up(&shop, EMBEDDED, "db", tcp).unwrap_err();
     }
     there.run("docker rm -f shop-db-1");
@@ -98,11 +99,11 @@ fn services_count_before_they_run() {
     finds(
         &here.netns("edge-proxy-1"),
         EMBEDDED,
-        "db",
+        "blog-db-1",
         false,
         &[blog_db],
     );
-    for name in ["shop-web-1", "wiki-web-1"] {
+    for name in ["shop-web-1", "wiki-web-1", "edge-proxy-1"] {
         assert!(
             look_up(&here.netns(name), EMBEDDED, "db", false)
                 .unwrap()
