@@ -1,7 +1,6 @@
 //! Measures network policies: packets between two pods of a node, and changes of the kernel's
 //! tables.
 
-use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use std::sync::Arc;
 use std::time::Instant;
@@ -163,6 +162,7 @@ impl Node {
             crossing: Vec::new(),
             bridge: BRIDGE.to_owned(),
             marks: 0xffff_0000,
+            log_group: 6784,
         };
         let (mut rules, keeper) = netns.run(|| {
             anyhow::Ok((
@@ -204,9 +204,8 @@ impl Node {
         });
         self.keeper.enforce(Enforced {
             verdicts: cluster.compile("0"),
-            audited: BTreeSet::new(),
             pods: pods.collect(),
-            watch: None,
+            ..Enforced::default()
         })?;
         Ok(begun.elapsed().as_secs_f64() * 1e6)
     }

@@ -346,9 +346,14 @@ impl Wiring<'_> {
             .add_veth(&request)
             .map_err(|error| CniError::kernel("cannot create the veth pair", &error))?;
         *made = true;
-        if self.interface_config.attachment.shortcut && !self.may_be_limited {
-            // Later, this would drop the pod's packets.
-            host.add_clsact(pair.host)
+        // Later, a new qdisc would drop the pod's packets.
+        if !self.may_be_limited {
+            let mut added = Ok(());
+            if self.interface_config.attachment.shortcut {
+                added = host.add_clsact(pair.host);
+            }
+            added
+                .and_then(|()| host.inherit_stamp(&bridge, pair.host))
                 .ignore("the router tries again, and reports the error");
         }
 

@@ -362,8 +362,8 @@ spec:
           labels:
             severity: critical
           annotations:
-            summary: '{{ $labels.instance }}: network policies are not enforced yet'
-            description: 'a new node enforces no policies until its peers have announced their pods. Run `weft status` on the peers that the message names. `weft status` on the node has the details.'
+            summary: '{{ $labels.instance }}: new containers wait for their policies'
+            description: 'containers are kept from the network, because the router has not read or cannot enforce their policies. The message says why. `weft status` on the node has the details.'
         - alert: WeftPoliciesWithoutLabels
           expr: weft_conditions{condition="policies_without_labels"} > 0
           for: 5m
@@ -379,15 +379,15 @@ spec:
             severity: warning
           annotations:
             summary: '{{ $labels.instance }}: policies unguarded'
-            description: 'pods can evade policies with forged addresses. Set `WEFT_SPOOF_GUARD=on`. `weft status` on the node has the details.'
-        - alert: WeftPoliciesIgnored
-          expr: weft_conditions{condition="policies_ignored"} > 0
+            description: 'pods can evade policies with forged addresses, or would be open if another program deleted the rules. The message has the remedy. `weft status` on the node has the details.'
+        - alert: WeftPolicyRecordsFull
+          expr: weft_conditions{condition="policy_records_full"} > 0
           for: 5m
           labels:
-            severity: critical
+            severity: warning
           annotations:
-            summary: '{{ $labels.instance }}: some network policies are not enforced'
-            description: 'an AdminNetworkPolicy or BaselineAdminNetworkPolicy is not enforced, or kube-proxy runs in IPVS mode, in which egress rules miss connections to Services. `weft status` on the node has the details.'
+            summary: '{{ $labels.instance }}: policy records full'
+            description: 'pods with policies have so many connections that some would not survive a flush of conntrack. `weft status` on the node has the details.'
         - alert: WeftPolicyProblem
           expr: weft_conditions{condition="policy_problem"} > 0
           for: 5m

@@ -304,6 +304,9 @@ async fn run_tasks(
     let socket = api_socket(settings.socket.clone(), listeners.api);
     servers.spawn(async move { servers::serve_api(Arc::new(api), socket.await, closed).await });
     settings::keep(settings, &router.base.state);
+    let ranges = Vec::from_iter(settings.ranges.networks());
+    crate::host::unreachable::follow(&settings.bridge, &ranges)
+        .or_warn("cannot follow a change of the range");
     if let Some(supervisor) = &router.supervisor {
         supervisor.listen(&settings.state_dir);
     }

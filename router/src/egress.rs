@@ -28,7 +28,7 @@ use tokio::task::spawn_blocking;
 use crate::host::marked_routes::{self, MarkedRoutes, everywhere};
 use crate::inventory::{Inventory, Snapshot};
 use crate::kube::egress::Binding;
-use crate::policies::enforcement::{Enforcement, Progress};
+use crate::policies::enforcement::{Enforcement, Guard, Progress};
 use crate::rules::egress::{EgressRules, TO_NODES, TO_PODS, own_addresses};
 use crate::rules::packet_rules::PacketRules;
 use crate::settings::Settings;
@@ -175,6 +175,7 @@ impl Egress {
             || !self.settings.egress_addresses.is_empty()
             || state.is_used && is_reading
             || has_source && offers.any(|offer| !offer.is_empty());
+        self.enforcement.guard(Guard::Gateways, state.is_used);
         let mut bindings = Bindings::clone(&state.bindings);
         if state.is_used {
             bindings.extend(self.unknown_namespaces(&inventory, is_reading));

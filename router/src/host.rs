@@ -24,6 +24,7 @@ pub mod route_copies;
 mod routes;
 mod tap_queue;
 mod underlay;
+pub mod unreachable;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -42,6 +43,7 @@ use ipnet::IpNet;
 use wire::{Mac, PeerId};
 
 use crate::rules::LOOPBACK_INDEX;
+use crate::rules::stamp::inherit_stamp;
 use crate::settings::Settings;
 pub use dockerd::Dockerd;
 pub use forwarding::{advertised_settings, dotted, forwarding_off, put_back};
@@ -274,6 +276,13 @@ impl Host {
             && let Err(error) = self.netlink.add_noqueue(tap.index)
         {
             tracing::debug!(%error, "the TAP keeps its qdisc");
+        }
+        let links = (
+            self.netlink.link(&self.spec.name)?,
+            self.netlink.link(&self.tap)?,
+        );
+        if let (Some(bridge), Some(tap)) = links {
+            inherit_stamp(&mut self.netlink, bridge.index, tap.index);
         }
         self.spec.tap = Some(TapSpec {
             name: self.tap.clone(),

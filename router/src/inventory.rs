@@ -73,6 +73,7 @@ pub struct Snapshot {
     /// This node's addresses outside the overlay, and on it.
     addresses: [BTreeSet<IpAddr>; 2],
     egress: EgressOffer,
+    has_policies: bool,
     /// The pods on this node.
     pods: BTreeMap<AttachmentRef, Arc<OwnPod>>,
     /// The last ones that were removed, the latest first, and the number of all.
@@ -140,6 +141,7 @@ impl Snapshot {
             nodes: Arc::default(),
             addresses: <[_; 2]>::default(),
             egress: EgressOffer::new(),
+            has_policies: false,
             pods: BTreeMap::new(),
             removed: Default::default(),
             services: Arc::default(),
@@ -178,6 +180,16 @@ impl Snapshot {
             self.drop_stale(self.addresses.iter().flatten().copied().collect());
         }
         changed
+    }
+
+    /// Whether this node has network policies.
+    pub const fn has_policies(&self) -> bool {
+        self.has_policies
+    }
+
+    /// Says so. Returns whether that is new.
+    pub const fn set_has_policies(&mut self, has_policies: bool) -> bool {
+        std::mem::replace(&mut self.has_policies, has_policies) != has_policies
     }
 
     /// This node's egress addresses.
@@ -309,7 +321,11 @@ impl Snapshot {
         // In a large cluster, most routers do not watch this one's Node.
         let listed = self.own_node().into_iter().flat_map(|own| &own.addresses);
         addresses.extend(listed.map(|has| has.address));
-        let node = Announcement::node(addresses, overlay_addresses, Some(self.egress.clone()));
+        let node = Announcement::node(
+            [addresses, overlay_addresses],
+            Some(self.egress.clone()),
+            self.has_policies,
+        );
         let pods = self.pods.values().map(|own| (self.pod(own), &own.names));
         let pods = pods.filter(|(pod, _)| !pod.labels.contains_key(UNKNOWN));
         let pods = pods.map(|(pod, names)| Announcement::pod(&pod, names.clone()));
@@ -419,7 +435,13 @@ impl Snapshot {
     }
 
     fn local_pods(&self) -> impl Iterator<Item = Arc<Pod>> {
-        let own = self.pods.values().map(|pod| self.pod(pod));
+        let own = self.pods.values().map(|own| {
+            // Other nodes use the same addresses in their other networks, so none are announced.
+            let mut pod = self.pod(own);
+            pod.addresses
+                .extend(own.interface.other_addresses.iter().map(IpNet::addr));
+            pod
+        });
         own.chain(self.old_pods()).map(Arc::new)
     }
 

@@ -11,9 +11,12 @@ pub mod keeper;
 pub mod lookups;
 pub(crate) mod manifests;
 pub mod question;
+mod records;
 pub(crate) mod resolvers;
+pub mod reuse;
 pub mod rules;
 pub mod trial;
+mod unread;
 mod veth_filters;
 pub mod view;
 pub mod watch;
@@ -21,8 +24,9 @@ pub mod watch;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::path::{Path, PathBuf};
 
 use control::PodRef;
 use policy::{
@@ -47,6 +51,8 @@ pub struct Policies {
     revision: u64,
     /// Addresses of the range that belong to no pod.
     strangers: BTreeSet<IpAddr>,
+    /// See [`unread`].
+    unread: BTreeMap<PathBuf, unread::Scope>,
 }
 
 impl Policies {
@@ -57,6 +63,7 @@ impl Policies {
             manifests: Manifests::default(),
             revision: 0,
             strangers: BTreeSet::new(),
+            unread: BTreeMap::new(),
         }
     }
 
@@ -67,12 +74,26 @@ impl Policies {
                 return false;
             };
             for manifest in manifests {
-                if let Ok(name) = Name::of(&manifest) {
-                    self.manifests.apply(name, manifest);
-                }
+                self.manifests.restore(manifest);
             }
             true
         })
+    }
+
+    /// The manifests for [`Snapshot::save`].
+    pub fn saved(&self) -> Vec<Value> {
+        self.manifests.saved(|file| !self.unread.contains_key(file))
+    }
+
+    /// Whether there is no policy, and no file that may have one.
+    pub fn is_empty(&self) -> bool {
+        self.manifests.policies() == 0 && self.unread.is_empty()
+    }
+
+    /// A file that cannot be read, and may have a policy for this namespace.
+    pub fn unread_for(&self, namespace: &str) -> Option<&Path> {
+        let found = self.unread.iter().find(|(_, scope)| scope.has(namespace));
+        found.map(|(path, _)| path.as_path())
     }
 
     /// Namespaces and policies.
@@ -172,7 +193,9 @@ impl Policies {
             let mut policies = network_policies.iter();
             let is_open =
                 |policy: &NetworkPolicy| !namespace.is_empty() && policy.namespace != *namespace;
-            if !cluster_policies.is_empty() || !policies.all(is_open) {
+            let mut unread = self.unread.values();
+            let is_unread = unread.any(|scope| namespace.is_empty() || scope.has(namespace));
+            if !cluster_policies.is_empty() || !policies.all(is_open) || is_unread {
                 network_policies.push(isolates_unknown(namespace));
             }
         }

@@ -25,6 +25,7 @@ pub mod probes;
 pub mod refusals;
 pub mod route_counters;
 mod sources;
+pub mod stamp;
 pub mod switch;
 mod table_kind;
 pub mod table_watch;
@@ -44,12 +45,12 @@ use ipnet::IpNet;
 use wire::{Mac, Vni};
 
 pub use containers::ContainerRules;
-pub use docker::{DockerShare, is_docker_port};
+pub use docker::{DockerShare, docker_gate, in_control_group, is_docker_port};
 pub use drops::{
     CLOSED_NETWORK, DENIED_EGRESS, DENIED_FRAME, DENIED_INGRESS, DENIED_STRAY, DropText, LEFT,
-    LOOPBACK, NO_GATEWAY, OTHER_NETWORK, OUTSIDE_SOURCE, PRIORITY_TAG, ROUTER_ADVERTISEMENT,
-    ROUTER_PORT, SPOOFED_ADDRESS, SPOOFED_MAC, STALE_ROUTE, STRANGER, UNPUBLISHED, UNTRACKED,
-    drop_texts,
+    LOOPBACK, NO_GATEWAY, NOT_ADMITTED, OTHER_NETWORK, OUTSIDE_SOURCE, PRIORITY_TAG,
+    ROUTER_ADVERTISEMENT, ROUTER_PORT, SPOOFED_ADDRESS, SPOOFED_MAC, STALE_ROUTE, STRANGER,
+    UNPUBLISHED, UNTRACKED, drop_texts,
 };
 pub use edge::Edge;
 pub use family::IpFamily;
@@ -125,6 +126,8 @@ pub struct PodInterface {
     pub addresses: Vec<IpAddr>,
     /// The ports of this machine that lead to it.
     pub ports: Vec<PublishedPorts>,
+    /// The container's addresses in Docker's other networks, each with its subnet.
+    pub other_addresses: Vec<IpNet>,
 }
 
 impl PodInterface {
@@ -135,7 +138,14 @@ impl PodInterface {
             mac,
             addresses: addresses.iter().map(IpNet::addr).collect(),
             ports: Vec::new(),
+            other_addresses: Vec::new(),
         }
+    }
+
+    /// Its addresses in all networks.
+    pub fn all_addresses(&self) -> impl Iterator<Item = IpAddr> {
+        let others = self.other_addresses.iter().map(IpNet::addr);
+        self.addresses.iter().copied().chain(others)
     }
 }
 
@@ -163,12 +173,12 @@ impl RuleSettings {
         }
         if self.edge != Edge::Closed {
             self.keep_sources(&mut packets, pods.clone(), outer, &routes.old_ranges);
-            self.steer(&mut packets, routes);
+            self.steer(&mut packets, pods.clone(), routes);
         }
         [
             self.guard(pods.clone(), routes),
             self.with_edge(packets, pods.clone(), &routes.nodes),
-            self.docker_guard(containers.docker, pods.clone(), routes.egress.is_strict),
+            self.docker_guard(containers, pods.clone()),
             self.ports(pods, containers),
         ]
     }
@@ -196,7 +206,7 @@ pub const LOOPBACK_INDEX: u32 = 1;
 /// Prefix of the names of pods' veths ([`AttachmentRef::host_veth`]).
 pub const VETH_PREFIX: &str = "vw";
 /// The address type for this machine's own addresses (linux/rtnetlink.h).
-const RTN_LOCAL: u32 = 2;
+pub(crate) const RTN_LOCAL: u32 = 2;
 /// The state bits of `IP_CT_ESTABLISHED` and `IP_CT_RELATED`.
 pub(crate) const ANSWERED: u32 = 0b110;
 /// The lowest priority that the kernel allows for NAT.

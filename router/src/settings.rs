@@ -177,23 +177,29 @@ pub fn load(
     }
 }
 
-/// Like [`load`], but a router of Kubernetes goes on with the settings of its last start if the new
-/// ones are invalid. Otherwise its node would be cut off, while Kubernetes places pods there.
+/// Like [`load`], but goes on with the settings of the last start if the new ones are invalid.
+/// Otherwise a typo would cut off the node at its next start.
 ///
 /// # Errors
-/// Those of [`load`], outside Kubernetes or before the first start.
+/// Those of [`load`]: before the first start, and for a flag that somebody has just typed.
 pub fn load_or_last(
     flags: Options,
     file: Option<&Path>,
     host_name: &str,
 ) -> Result<Settings, SettingsError> {
     let given = flags.clone();
-    load(flags, file, host_name).or_else(|error| match last(&given, host_name) {
-        Some(last) => Ok(Settings {
-            refused: Some(error.to_string()),
-            ..last
-        }),
-        None => Err(error),
+    load(flags, file, host_name).or_else(|error| {
+        let last = match is_kubernetes(&given) {
+            true => last(&given, host_name),
+            false => last_on_host(&given, &error, host_name),
+        };
+        match last {
+            Some(last) => Ok(Settings {
+                refused: Some(error.to_string()),
+                ..last
+            }),
+            None => Err(error),
+        }
     })
 }
 
@@ -218,6 +224,35 @@ pub fn kubernetes_node<'a>(flags: &'a Options, host_name: &'a str) -> Option<&'a
 /// The settings of the last start in Kubernetes. The name is the given one, because the state
 /// directory may be a copy of another node's.
 fn last(given: &Options, host_name: &str) -> Option<Settings> {
+    let last = stored(&state_dir(given)?)?;
+    validate::validate(&given.only("name").or(last), host_name, Vec::new()).ok()
+}
+
+/// The same on a host. Valid flags still apply.
+fn last_on_host(given: &Options, error: &SettingsError, host_name: &str) -> Option<Settings> {
+    let file = match error {
+        SettingsError::Read { error, .. } if error.kind() == io::ErrorKind::NotFound => {
+            return None;
+        }
+        SettingsError::Read { path, .. } | SettingsError::Syntax { path, .. } => Some(path),
+        SettingsError::Wrong { file, .. } => file.as_ref(),
+    };
+    // The lines that are still valid may name the state directory.
+    let text = file.and_then(|path| Some((path, named_file::read(path, MAX_FILE).ok()?)));
+    let lines = text.iter().flat_map(|(path, text)| {
+        let lines = named_file::without_mark(text).lines();
+        lines.filter_map(|line| Some(read_file(path, line).ok()?.0))
+    });
+    let dir = state_dir(&lines.fold(given.clone(), Options::or))?;
+    let last = stored_in(&StateFile::HostSettings.path(&dir))?;
+    let valid = |options| validate::validate(&options, host_name, Vec::new()).ok();
+    // There the variables are from a file, too. Children of a service inherit this one.
+    let is_service = std::env::var("SYSTEMD_EXEC_PID") == Ok(std::process::id().to_string());
+    valid(given.clone().or(last.clone())).or_else(|| valid(last).filter(|_| is_service))
+}
+
+/// The state directory, without a validation of the other settings.
+fn state_dir(given: &Options) -> Option<PathBuf> {
     const KEY: &str = "state_dir";
     let network = given.text("network").map(str::parse::<Network>);
     let own = network
@@ -226,15 +261,29 @@ fn last(given: &Options, host_name: &str) -> Option<Settings> {
         .unwrap_or_default()
         .default_of(KEY);
     let default = || own.as_deref().or(table::find(KEY).map(|one| one.default));
-    let dir = given.text(KEY).or_else(default);
-    let last = stored(Path::new(dir.filter(|_| is_kubernetes(given))?))?;
-    validate::validate(&given.only("name").or(last), host_name, Vec::new()).ok()
+    given.text(KEY).or_else(default).map(PathBuf::from)
 }
 
 fn stored(state_dir: &Path) -> Option<Options> {
-    let path = StateFile::Settings.path(state_dir);
-    let text = named_file::read(&path, MAX_FILE).ok()?;
-    Some(read_file(&path, &text).ok()?.0)
+    stored_in(&StateFile::Settings.path(state_dir))
+}
+
+fn stored_in(path: &Path) -> Option<Options> {
+    let text = named_file::read(path, MAX_FILE).ok()?;
+    Some(read_file(path, &text).ok()?.0)
+}
+
+/// The settings with which the service of a network has started last.
+pub fn of_service(network: &Network) -> Option<Settings> {
+    let variables = unit_variables(network);
+    let given = Options::of_network(network).or(Options::of_variables(&variables));
+    let file = variables.get("WEFT_CONFIG").map(Path::new);
+    let loaded = load_or_last(given.clone(), file, "node").ok();
+    let dir = loaded
+        .map(|all| all.state_dir)
+        .or_else(|| state_dir(&given))?;
+    let last = stored_in(&StateFile::HostSettings.path(&dir))?;
+    validate::validate(&last, "node", Vec::new()).ok()
 }
 
 /// The settings of this node's last start in Kubernetes.
@@ -263,8 +312,12 @@ pub fn has_moved_probes(settings: &Settings) -> bool {
 
 /// Keeps the settings with which the router has started, for [`load_or_last`].
 pub fn keep(settings: &Settings, state: &StateDir) {
-    if settings.kubernetes && settings.refused.is_none() {
-        state.store(StateFile::Settings, settings.to_toml().into());
+    let file = match settings.kubernetes {
+        true => StateFile::Settings,
+        false => StateFile::HostSettings,
+    };
+    if settings.refused.is_none() {
+        state.store(file, settings.to_toml().into());
     }
 }
 

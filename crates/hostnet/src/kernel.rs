@@ -66,7 +66,7 @@ features! {
     Hash, "nft_hash", "container DNS";
     Redirect, "nft_redir", "container DNS";
     Zones, "CONFIG_NF_CONNTRACK_ZONES", "container DNS";
-    Socket, "nft_socket", "recognising Docker's DNS queries";
+    Socket, "nft_socket", "recognising Docker's DNS queries and its proxy";
     PolicyRouting, "CONFIG_IP_MULTIPLE_TABLES", "routing tables and rules";
     Ipv6, "CONFIG_IPV6", "IPv6";
     Bpf, "CONFIG_BPF_SYSCALL cls_bpf sch_ingress", "shortcut";

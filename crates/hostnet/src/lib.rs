@@ -66,6 +66,7 @@ pub mod schedule;
 pub mod sharing;
 pub mod signal;
 mod sockaddr;
+pub mod stamp;
 pub mod steady;
 mod sys;
 pub mod sysctl;

@@ -348,6 +348,16 @@ impl Netlink {
         })
     }
 
+    /// Makes a destination `unreachable`, as [`replace_route`](Self::replace_route) would.
+    pub fn set_unreachable(&mut self, route: &Route) -> Result<(), NetlinkError> {
+        let mut message = message(route);
+        message.header.kind = RouteType::Unreachable;
+        message.header.scope = RouteScope::Universe;
+        let message = RouteNetlinkMessage::NewRoute(message);
+        let operation = format_args!("make {} unreachable", route.dst);
+        self.request(operation, message, NLM_F_CREATE | NLM_F_REPLACE, ignore)
+    }
+
     /// Deletes a route that [`dropping_routes`](Self::dropping_routes) returned. Succeeds if it
     /// does not exist.
     pub fn del_dropping_route(&mut self, route: &Route) -> Result<(), NetlinkError> {

@@ -7,13 +7,14 @@ use std::os::fd::{AsRawFd as _, BorrowedFd};
 use netlink_packet_core::{DefaultNla, NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::tc::{
-    TcAttribute, TcBpfFlags, TcFilterBpf, TcFilterBpfOption, TcHandle, TcMessage, TcOption,
+    TcAttribute, TcBpfFlags, TcFilterBpf, TcFilterBpfOption, TcFilterU32, TcHandle, TcMessage,
+    TcOption,
 };
 use nix::errno::Errno;
 use nix::libc;
 
 use crate::link::ignore;
-use crate::netlink::{Answer, Netlink, NetlinkError, text};
+use crate::netlink::{Answer, Netlink, NetlinkError, attributes, text};
 use crate::sockaddr::field;
 
 const CLSACT: &str = "clsact";
@@ -95,6 +96,46 @@ impl Netlink {
         let message = RouteNetlinkMessage::NewQdisc(clsact(index));
         let operation = format_args!("add the qdisc clsact to interface {index}");
         self.request(operation, message, NLM_F_CREATE | NLM_F_EXCL, ignore)
+    }
+
+    /// Replaces an interface's qdisc `ingress` by a `clsact` with the same filters. They have to be of
+    /// the kind `u32`, like the one of the CNI plugin `bandwidth`.
+    pub fn replace_ingress(&mut self, index: u32) -> Result<(), NetlinkError> {
+        /// `TCA_U32_CLASSID`, `TCA_U32_SEL` and `TCA_U32_ACT`. The others only describe the state.
+        const KEPT: [u16; 3] = [1, 5, 7];
+        let message = RouteNetlinkMessage::GetFilter(at(index, Hook::Ingress));
+        let operation = format_args!("copy the filters of interface {index}");
+        let filters = self.dump(operation, &message, |answer| {
+            let attribute = |wanted| {
+                let mut all = answer.attributes(HEADER_LEN);
+                all.find_map(|(kind, value)| (kind == wanted).then_some(value))
+            };
+            if attribute(libc::TCA_KIND).map(text).as_deref() != Some(TcFilterU32::KIND) {
+                return Err("kind of filter");
+            }
+            let options = attributes(attribute(libc::TCA_OPTIONS).unwrap_or_default());
+            let options = options.filter(|(kind, _)| KEPT.contains(kind));
+            let options = options.map(|(kind, value)| DefaultNla::new(kind, value.to_vec()));
+            let options: Vec<_> = options.map(TcOption::Other).collect();
+            let mut filter = at(index, Hook::Ingress);
+            filter.header.info = number(answer, 16)?;
+            // The kernel also lists the tables that it has made for the filters.
+            let is_filter = !options.is_empty();
+            filter.attributes = vec![
+                TcAttribute::Kind(TcFilterU32::KIND.to_owned()),
+                TcAttribute::Options(options),
+            ];
+            Ok(is_filter.then_some(filter))
+        })?;
+        let operation = format_args!("replace the qdisc ingress of interface {index}");
+        let mut ingress = clsact(index);
+        ingress.attributes.clear();
+        self.request(operation, RouteNetlinkMessage::DelQdisc(ingress), 0, ignore)?;
+        self.add_clsact(index)?;
+        filters.into_iter().try_for_each(|filter| {
+            let message = RouteNetlinkMessage::NewFilter(filter);
+            self.request(operation, message, NLM_F_CREATE | NLM_F_EXCL, ignore)
+        })
     }
 
     /// Replaces an interface's default root qdisc with `noqueue`. Fails if it was given one before.
@@ -197,6 +238,15 @@ impl Netlink {
 }
 
 impl Filter {
+    /// Networks can share an interface, so the handle is a hash of the bridge's name (FNV-1a).
+    pub fn of_bridge(bridge: &str, priority: u16) -> Self {
+        let hash = bridge.bytes().fold(0x811c_9dc5_u32, |hash, byte| {
+            (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193)
+        });
+        let handle = hash.max(1);
+        Self { priority, handle }
+    }
+
     fn message(self, index: u32, hook: Hook) -> TcMessage {
         /// `ETH_P_ALL`.
         const ALL_PROTOCOLS: u16 = 3;

@@ -62,7 +62,7 @@ impl Layout {
     }
 
     /// The directory from which all routers read policies.
-    pub(super) fn policies(&self) -> PathBuf {
+    pub fn policies(&self) -> PathBuf {
         self.dir().join("policies")
     }
 

@@ -195,6 +195,7 @@ pub fn configuration<T: Serialize>(
         .collect();
     json!({
         "cniVersion": CNI_VERSION, "name": "weft", "type": NAME, "socket": socket,
+        "capabilities": { "bandwidth": true },
         "args": { "cni": { "labels": labels } },
     })
 }

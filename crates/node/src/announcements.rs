@@ -571,7 +571,8 @@ impl Announcements {
     }
 
     /// The reachable peers whose current records are not known yet.
-    pub(crate) fn unknown(&self) -> impl Iterator<Item = &PeerName> {
+    #[cfg(test)]
+    fn unknown(&self) -> impl Iterator<Item = &PeerName> {
         let peers = self.peers.values();
         let unknown = peers.filter(|peer| peer.presence == Presence::Reachable && !peer.is_current);
         unknown.map(|peer| &peer.name)

@@ -557,15 +557,6 @@ impl Node {
         self.addresses.as_ref()
     }
 
-    /// The reachable peers whose announcements are not known yet.
-    pub fn unannounced(&self) -> Vec<PeerName> {
-        let announcements = self.announcements.iter();
-        announcements
-            .flat_map(Announcements::unknown)
-            .cloned()
-            .collect()
-    }
-
     /// The number of peers whose announcements were dropped because too many peers were away.
     pub fn announcements_evicted(&self) -> u64 {
         let announcements = self.announcements.as_ref();

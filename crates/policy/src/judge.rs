@@ -76,7 +76,7 @@ impl Reason<'_> {
             Self::NoPolicy | Self::OwnNode | Self::LocalDns | Self::Itself => return None,
             Self::ClusterPolicy { policy, .. } => {
                 let (name, tier) = (&policy.name, policy.tier);
-                return Some(format!("ClusterNetworkPolicy {name} ({tier:?} tier)"));
+                return Some(format!("{} {name} ({tier:?} tier)", policy.kind));
             }
             Self::NetworkPolicy { policy, .. } => std::slice::from_ref(policy),
             Self::Isolated(policies) => policies,

@@ -1,5 +1,6 @@
 //! Policies as Kubernetes manifests write them.
 
+mod admin;
 mod cluster;
 mod documents;
 mod field;

@@ -39,7 +39,10 @@ pub struct NetworkPolicy {
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "serde_json::Value")]
 pub struct ClusterPolicy {
-    /// The name, unique in the cluster.
+    /// The kind of its manifest.
+    #[serde(skip)]
+    pub kind: &'static str,
+    /// The name, unique for the kind.
     pub name: String,
     /// Whether it applies before or after NetworkPolicies.
     pub tier: Tier,

@@ -130,6 +130,16 @@ impl Tables {
         kept.map(|(pod, _)| *pod).collect()
     }
 
+    /// The ports that an ingress profile opens to every client. A rule that denies a pod also denies
+    /// the unknown addresses around it, so the networks stand for all.
+    pub fn open_to_all(&self, profile: ProfileId) -> PortSet {
+        let classes = BTreeSet::from_iter(self.networks.values());
+        classes.into_iter().fold(PortSet::all(), |open, class| {
+            let ports = self.ports(&self.ingress, profile, *class);
+            ports.map_or_else(PortSet::default, |ports| open.intersection(ports))
+        })
+    }
+
     /// The class of an address. `None` if no pod of the node has a profile.
     pub(crate) fn class(&self, address: IpAddr) -> Option<ClassId> {
         self.peers

@@ -423,6 +423,8 @@ PROGRAM(from_device) {
 
 PROGRAM(to_device) {
     int verdict = leave(skb, cpu, c, DEVICE);
+    // With a mark, the device would look up the route for each frame.
+    skb->mark &= ~STAMP;
     return verdict == PASS ? send(skb, &cpu->tunnel, &cpu->now, c) : verdict;
 }
 

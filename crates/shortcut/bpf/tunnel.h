@@ -233,9 +233,12 @@ static __always_inline bool has_source_port(const struct outer *o, __u32 hash,
     return true;
 }
 
+// The bit of the mark that shows that a frame has passed the rules (`hostnet::stamp`).
+#define STAMP 0x1000
+
 // The kernel routes the outer packet by the frame's mark, and keeps its priority.
 static __always_inline bool is_plain(const struct __sk_buff *skb) {
-    return !(skb->gso_size | skb->mark | skb->priority);
+    return !(skb->gso_size | (skb->mark & ~STAMP) | skb->priority);
 }
 
 // Sends a parsed frame to the card, or returns PASS. Its addresses may have changed since.

@@ -13,7 +13,7 @@ use wire::Mac;
 
 use crate::{Error, Obstacles, POLL_INTERVAL};
 use attachment::{Attacher, Attachment};
-pub use attachment::{FILTER_PRIORITY, remove};
+pub use attachment::{FILTER_PRIORITY, remove, remove_filters};
 pub(crate) use attachment::{Place, Program};
 
 /// A pod gets the program when it has sent more packets than it needs to announce its addresses, or

@@ -45,7 +45,7 @@ use hooks::{Place, Program};
 
 pub use connections::{Bypassed, Connections, Requests, Routed, Totals};
 pub use generation::{Generation, Permit};
-pub use hooks::{Attached, FILTER_PRIORITY, Hooks, Layout, Underlay, remove};
+pub use hooks::{Attached, FILTER_PRIORITY, Hooks, Layout, Underlay, remove, remove_filters};
 pub use obstacles::{Obstacles, Search};
 pub use tunnel::Peers;
 

@@ -107,14 +107,14 @@ troubles! {
         "the kernel refuses the rules of network policies, or lacks a feature that they need. The last rules stay, and new pods cannot start";
     PoliciesUnreadable, "policies_unreadable", "network policies cannot be read",
         "RBAC hides policies, namespaces or pods. Apply `deploy/weft.yaml` again";
-    PoliciesWaiting, "policies_waiting", "network policies are not enforced yet",
-        "a new node enforces no policies until its peers have announced their pods. Run `weft status` on the peers that the message names";
+    PoliciesWaiting, "policies_waiting", "new containers wait for their policies",
+        "containers are kept from the network, because the router has not read or cannot enforce their policies. The message says why";
     PoliciesWithoutLabels, "policies_without_labels", "new pods are isolated",
         "new pods are isolated until the API server delivers their labels";
     PoliciesUnguarded, "policies_unguarded", "",
-        "pods can evade policies with forged addresses. Set `WEFT_SPOOF_GUARD=on`";
-    PoliciesIgnored, "policies_ignored", "some network policies are not enforced",
-        "an AdminNetworkPolicy or BaselineAdminNetworkPolicy is not enforced, or kube-proxy runs in IPVS mode, in which egress rules miss connections to Services";
+        "pods can evade policies with forged addresses, or would be open if another program deleted the rules. The message has the remedy";
+    PolicyRecordsFull, "policy_records_full", "",
+        "pods with policies have so many connections that some would not survive a flush of conntrack";
     PolicyProblem, "policy_problem", "",
         "a policy does not apply as written. The message says which part";
     PolicyTooLarge, "policy_too_large", "a network policy is too large to be enforced",

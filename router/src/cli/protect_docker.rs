@@ -9,9 +9,11 @@ use hostnet::nft::Nft;
 
 use crate::docker::api::{Docker, SOCKET};
 use crate::docker::protection;
-use crate::host::Dockerd;
+use crate::docker::state::DockerState;
+use crate::host::{Dockerd, unreachable};
 use crate::rules::keeper;
 use crate::settings::{self, Options, Settings};
+use crate::state::StateFile;
 
 /// Flags of `weft protect-docker`.
 #[derive(Debug, clap::Args)]
@@ -41,14 +43,29 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
     if args.prune {
         return prune();
     }
-    let bridge = args.bridge.clone().filter(|bridge| !bridge.is_empty());
-    let bridge = bridge.unwrap_or_else(|| bridge_of(&args.network.clone().unwrap_or_default()));
+    let network = args.network.clone().unwrap_or_default();
+    let named = args.bridge.clone().filter(|bridge| !bridge.is_empty());
+    let own = settings::load_or_last(Options::of_network(&network), None, "node").ok();
+    // `weft run` reports the error. Another bridge has its unit from an earlier start.
+    let bridge = named.or(own.map(|own| own.bridge));
+    let bridge = bridge.unwrap_or_else(|| default_bridge(&network));
     ensure!(
         bridge.len() < nix::libc::IFNAMSIZ && !bridge.contains(['/', ' ']),
         "invalid --bridge {bridge:?}: use at most 15 bytes, without slashes and spaces"
     );
+    let networks = protection::networks().into_iter().chain([network.clone()]);
+    let mut last = networks.filter_map(|network| settings::of_service(&network));
+    let last = last.find(|last| last.bridge == bridge);
     if args.now || Netlink::open()?.link(&bridge)?.is_some() {
-        protection::close(&bridge).context("install the nftables rules")?;
+        let gated = last.as_ref().filter(|last| {
+            let docker: DockerState = StateFile::Docker.load(&last.state_dir);
+            docker.addresses.is_some() && docker.is_gated(last)
+        });
+        let gated = gated.map(|last| last.ranges.ring());
+        protection::close(&bridge, gated).context("install the nftables rules")?;
+    }
+    if let Some(last) = last {
+        unreachable::set(&bridge, &Vec::from_iter(last.ranges.networks()))?;
     }
     if args.now {
         return Ok(());
@@ -57,15 +74,7 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
         protection::has_systemd(),
         "systemd does not run this host: run `weft protect-docker --now` before Docker starts"
     );
-    protection::install(&bridge)
-}
-
-fn bridge_of(network: &Network) -> String {
-    match settings::load(Options::of_network(network), None, "node") {
-        Ok(settings) => settings.bridge,
-        // `weft run` reports the error. Another bridge has its unit from an earlier start.
-        Err(_) => default_bridge(network),
-    }
+    protection::install(&bridge, Some(&network))
 }
 
 fn default_bridge(network: &Network) -> String {
@@ -101,6 +110,7 @@ pub(super) fn delete_unmarked_bridge(name: &str) -> anyhow::Result<()> {
 }
 
 fn prune() -> anyhow::Result<()> {
+    unreachable::remove_all()?;
     if !protection::is_used() {
         return Ok(());
     }

@@ -117,6 +117,7 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
     if Netlink::open()?.link(&settings.bridge)?.is_some() {
         bail!("the rest stays until then");
     }
+    crate::host::unreachable::set(&settings.bridge, &[])?;
     if is_enabled(unit) {
         disable(unit)?;
     }

@@ -14,6 +14,7 @@ use tokio::task::coop;
 use wire::{Mac, PeerId};
 
 use super::packet::offload_checksum;
+use crate::rules::stamp::inherit_stamp;
 
 /// Longest frame that is read, with its header. Any MTU fits.
 const MAX_FRAME: usize = VnetHdr::LEN + wire::ethernet::HEADER_LEN + u16::MAX as usize;
@@ -80,6 +81,7 @@ impl EndpointTap {
         netlink.set_alias(port, &attachment.alias())?;
         // Before it joins the bridge, so that the bridge never has a port with a smaller MTU.
         netlink.set_mtu(port, mtu)?;
+        inherit_stamp(&mut netlink, bridge, port);
         netlink.set_master(port, Some(bridge))?;
         netlink.set_up(port)?;
 

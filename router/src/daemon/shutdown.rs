@@ -38,6 +38,11 @@ pub(super) async fn wind_down(router: &Router, mut servers: JoinSet<&'static str
     if timeout(STEP, saved).await.is_err() {
         tracing::warn!("saving the peers' addresses and pods timed out");
     }
+    // weft 0.4 would take them for another program's.
+    let bridge = router.base.settings.bridge.clone();
+    if let Ok(removed) = spawn_blocking(move || shortcut::remove_filters(&bridge)).await {
+        removed.or_warn("cannot remove the shortcut");
+    }
     if let Err(error) = router.node.close_pool().await {
         tracing::warn!(%error, "cannot close the address pool");
     }

@@ -17,6 +17,7 @@ use crate::driver::Opening;
 use crate::driver::questions::{SurveyEvent, TestEvent, TraceEvent};
 use crate::driver::underlay::peers::PeerMonitor;
 use crate::flows::reader::FlowReader;
+use crate::host::Dockerd;
 use crate::host::Underlay;
 use crate::install::keep::{Plugin, PodmanNetwork};
 use crate::kernel_path::direct::{self, DirectRoutes};
@@ -207,6 +208,11 @@ async fn keep_paths(
     rules.set_switched(paths.switch.for_rules()).await;
     rules.set_old_ranges(settings.migrate_from.clone()).await;
     rules.set_docker(DockerShare::of(docker.addresses)).await;
+    // Docker keeps its network if the state is lost.
+    let has_docker = docker.addresses.is_some() || Dockerd::find().is_some();
+    rules
+        .set_gated(has_docker && docker.is_gated(settings))
+        .await;
     endpoints::follow::before_rules(tasks, &router.endpoints).await;
     keep_egress(tasks, router, report.subscribe()).await;
     let inventory = base.inventory.clone();

@@ -76,11 +76,7 @@ mod tests {
         status.conditions.clear();
         let baseline = Baseline::of(&status);
         let before = baseline.losses(&status).len();
-        for (kind, is_loss) in [
-            (Trouble::BridgeLost, true),
-            (Trouble::PoliciesIgnored, false),
-            (Trouble::PodsStranded, false),
-        ] {
+        for (kind, is_loss) in [(Trouble::BridgeLost, true), (Trouble::PodsStranded, false)] {
             status.conditions = vec![control::Condition {
                 name: kind.name().to_owned(),
                 subject: String::new(),

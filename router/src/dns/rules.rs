@@ -25,7 +25,7 @@ use hostnet::nft::{
 use crate::inventory::LONGEST_NAME;
 use crate::rules::{
     DST_NAT, IpFamily, QUERIES, ROUTER_PORT, SECOND, Side, TCP, TableKind, UDP, accept, chain,
-    constant, drop_as, flags, is, is_not, jump, load, lookup, octets, rule, set,
+    constant, drop_as, flags, in_control_group, is, is_not, jump, load, lookup, octets, rule, set,
 };
 
 pub(super) use sandbox::EMBEDDED;
@@ -60,8 +60,6 @@ const RAW: i32 = -299;
 const DSTNAT: i32 = -101;
 /// Between the network policies and the host's firewall, and after that.
 pub(super) const AROUND_FIREWALL: [(&str, i32); 2] = [("arrived", -5), ("admitted", 1000)];
-/// Deepest control group of Docker. Older kernels count from the machine's root, also in a container.
-const LEVELS: u32 = 8;
 
 /// Lets the rules redirect new TCP connections for a moment. The router renews it by a datagram to
 /// its own port, so it ends when the router stops or hangs.
@@ -224,11 +222,10 @@ impl NameRules {
     /// Matches Docker's packets, if it has a control group.
     fn of_docker(&self) -> impl Iterator<Item = Vec<Expr>> {
         let id = match self.askers {
-            HostAskers::ControlGroup(id) => Some(hash(&id.to_ne_bytes()).to_ne_bytes()),
+            HostAskers::ControlGroup(id) => Some(id),
             HostAskers::Nobody | HostAskers::All => None,
         };
-        let in_group = move |level| Some(vec![Expr::ControlGroup(level), Expr::Hash(8), is(&id?)]);
-        (1..=LEVELS).filter_map(in_group)
+        id.into_iter().flat_map(in_control_group)
     }
 
     fn of_host(&self) -> Vec<Rule> {

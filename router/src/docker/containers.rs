@@ -32,12 +32,20 @@ pub struct Endpoint {
     mac_address: String,
     #[serde(rename = "IPv4Address")]
     address: String,
+    #[serde(rename = "IPv6Address")]
+    ipv6_address: String,
 }
 
 impl Endpoint {
     /// Its address, with the length of its subnet.
     pub fn address(&self) -> Option<IpNet> {
         self.address.parse().ok()
+    }
+
+    /// Its addresses of both families.
+    pub fn addresses(&self) -> impl Iterator<Item = IpNet> {
+        let both = [&self.address, &self.ipv6_address].into_iter();
+        both.filter_map(|text| text.parse().ok())
     }
 }
 
@@ -122,10 +130,15 @@ impl Listed {
         Some(endpoint["NetworkID"].as_str().unwrap_or_default())
     }
 
-    /// The names of its networks that have Docker's DNS server.
+    /// The names of its networks.
+    pub fn all_networks(&self) -> impl Iterator<Item = &str> {
+        self.network_settings.networks.keys().map(String::as_str)
+    }
+
+    /// Those that have Docker's DNS server.
     pub fn networks(&self) -> impl Iterator<Item = &str> {
-        let all = self.network_settings.networks.keys().map(String::as_str);
-        all.filter(|name| !["bridge", "host", "none"].contains(name))
+        self.all_networks()
+            .filter(|name| !["bridge", "host", "none"].contains(name))
     }
 
     /// The IDs of its endpoints, which change with its networks and with each start.
@@ -219,6 +232,7 @@ impl Listed {
             ),
             mac: endpoint.mac_address.parse().ok()?,
             address: endpoint.address()?,
+            other_addresses: Vec::new(),
         })
     }
 }

@@ -145,6 +145,9 @@ async fn run(mut follower: Follower, changes: Changes, files: FileWatch) -> &'st
             }
         };
         follower.dockerd = found.flatten();
+        if let Some(dockerd) = follower.dockerd {
+            follower.handles.endpoints.set_dockerd(dockerd);
+        }
         let is_stopping = stopping.is_some_and(|(last, since)| {
             follower.dockerd == Some(last) && since.elapsed() < STOPPING
         });

@@ -1,8 +1,9 @@
-//! Keeps containers' unpublished ports closed while no router has installed its rules.
+//! Keeps containers closed while no router has installed its rules.
 //!
 //! Since release 28, weft's network is unprotected in Docker, which starts its containers with or
-//! without a router. So Docker's unit wants one of weft's for each bridge. That unit reads neither
-//! settings nor state. If weft is removed, it uses iptables, which Docker depends on.
+//! without a router. So Docker's unit wants one of weft's for each bridge, and the router's unit
+//! does too. That unit closes unpublished ports even without settings and state. If weft is
+//! removed, it uses iptables, which Docker depends on.
 
 use std::fs::{self, File};
 use std::io::Write as _;
@@ -11,12 +12,14 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context as _, ensure};
+use control::Network;
 use hostnet::nft::{Expr, Family, HookPoint, Meta, Table, Tracked, padded};
+use ipnet::IpNet;
 
 use crate::rules::installed_tables::InstalledTables;
 use crate::rules::{
-    ANSWERED, DST_NAT, TableKind, UNPUBLISHED, accept, chain, drop_as, filter, flags, is, is_not,
-    rule,
+    ANSWERED, DST_NAT, TableKind, UNPUBLISHED, accept, chain, docker_gate, drop_as, filter, flags,
+    is, is_not, rule,
 };
 
 const UNITS: &str = "/etc/systemd/system";
@@ -30,11 +33,12 @@ pub fn has_systemd() -> bool {
     Path::new("/run/systemd/system").exists()
 }
 
-/// Closes the ports now, unless a router's rules decide. The next router replaces the table.
+/// Closes the ports now, unless a router's rules decide. With the range as `gated`, the containers
+/// are closed altogether. The next router replaces the tables.
 ///
 /// # Errors
 /// The kernel refuses.
-pub fn close(bridge: &str) -> anyhow::Result<()> {
+pub fn close(bridge: &str, gated: Option<IpNet>) -> anyhow::Result<()> {
     let mut installed = InstalledTables::open()?;
     for kind in [TableKind::Main, TableKind::Containers] {
         let found = installed.nft.observe(Family::Inet, &kind.name(bridge))?;
@@ -42,7 +46,8 @@ pub fn close(bridge: &str) -> anyhow::Result<()> {
             return Ok(());
         }
     }
-    installed.restore(&[table(bridge)])?;
+    let gate = gated.map(|range| docker_gate(bridge, range));
+    installed.restore(&Vec::from_iter(gate.into_iter().chain([table(bridge)])))?;
     Ok(())
 }
 
@@ -95,6 +100,22 @@ fn wants() -> [PathBuf; 2] {
     DOCKER_UNITS.map(|docker| format!("{UNITS}/{docker}.wants").into())
 }
 
+/// The networks whose services want a unit.
+pub fn networks() -> Vec<Network> {
+    let entries = fs::read_dir(UNITS).into_iter().flatten().flatten();
+    let networks = entries.filter_map(|entry| {
+        match entry.file_name().to_str()?.strip_suffix(".service.wants")? {
+            "weft" => Some(Network::default()),
+            unit => unit.strip_prefix("weft@")?.parse().ok(),
+        }
+    });
+    networks.collect()
+}
+
+fn wanted_by(network: &Network) -> PathBuf {
+    format!("{UNITS}/{}.service.wants", network.unit()).into()
+}
+
 /// Whether Docker starts the unit for this bridge.
 pub fn is_installed(bridge: &str) -> bool {
     wants()
@@ -102,11 +123,12 @@ pub fn is_installed(bridge: &str) -> bool {
         .all(|dir| dir.join(instance(bridge)).exists())
 }
 
-/// Makes Docker start the unit from the next boot on. Writes only what differs.
+/// Makes Docker and the service of this network start the unit from the next boot on. Writes only
+/// what differs.
 ///
 /// # Errors
 /// The files cannot be written, as in the router's service.
-pub fn install(bridge: &str) -> anyhow::Result<()> {
+pub fn install(bridge: &str, network: Option<&Network>) -> anyhow::Result<()> {
     let text = include_str!("weft-protect@.service")
         .replace("MARKER", MARKER)
         .replace("RULE", &iptables_rule("\"$$0\""));
@@ -122,7 +144,7 @@ pub fn install(bridge: &str) -> anyhow::Result<()> {
         };
         write().with_context(|| format!("write {}", template.display()))?;
     }
-    for dir in wants() {
+    for dir in wants().into_iter().chain(network.map(wanted_by)) {
         let link = dir.join(instance(bridge));
         if !link.exists() {
             fs::create_dir_all(&dir)
@@ -139,7 +161,7 @@ fn replace_iptables_rule(bridge: &str) -> anyhow::Result<()> {
     if !Path::new(&marker).exists() {
         return Ok(());
     }
-    close(bridge)?;
+    close(bridge, None)?;
     let mut iptables = Command::new("iptables");
     iptables
         .args(["-w", "-D"])
@@ -196,7 +218,12 @@ fn retain(is_kept: impl Fn(&str) -> bool) -> anyhow::Result<()> {
     }
     let remove = || {
         let mut is_needed = false;
-        for dir in wants().into_iter().filter(|dir| dir.exists()) {
+        let of_routers: Vec<_> = networks().iter().map(wanted_by).collect();
+        for dir in wants()
+            .into_iter()
+            .chain(of_routers)
+            .filter(|dir| dir.exists())
+        {
             for entry in fs::read_dir(&dir)? {
                 let name = entry?.file_name();
                 match name.to_str().filter(|name| name.starts_with(TEMPLATE)) {

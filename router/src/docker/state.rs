@@ -9,6 +9,7 @@ use serde_json::Value;
 
 use super::containers::{Details, fixed_address, set_fixed_address};
 use super::{Listed, Network, hosts};
+use crate::settings::{DockerChoice, Settings};
 use crate::state::{StateDir, StateFile};
 
 /// The content of `docker.json`. Without that file, Docker tells the addresses.
@@ -28,9 +29,17 @@ pub struct DockerState {
     /// The addresses that Docker had allocated to these containers. An entry stays while the
     /// container is pinned.
     pub held: BTreeMap<String, IpAddr>,
+    /// Whether the host has containers of several Compose projects.
+    pub has_projects: bool,
 }
 
 impl DockerState {
+    /// See [`ContainerRules::is_gated`](crate::rules::ContainerRules::is_gated).
+    pub fn is_gated(&self, settings: &Settings) -> bool {
+        let follows_docker = !settings.kubernetes && settings.docker != DockerChoice::Off;
+        follows_docker && (settings.policies.is_some() || self.has_projects)
+    }
+
     /// Replaces the file, and returns at once.
     pub fn store(&self, state: &StateDir) {
         // Strings and numbers can always be written as JSON.

@@ -45,7 +45,10 @@ pub struct Entry {
     /// All addresses of the interface, including those from another IPAM plugin.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub addresses: Vec<IpNet>,
-    /// Whether the router has allocated none of them.
+    /// The container's addresses in Docker's other networks.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    other_addresses: Vec<IpNet>,
+    /// Whether the router has allocated none of [`Self::addresses`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub foreign: bool,
     /// The names by which other containers find this one.
@@ -81,6 +84,7 @@ impl Entry {
             labels: container.labels,
             mac: Some(container.mac),
             addresses: vec![container.address],
+            other_addresses: container.other_addresses,
             foreign: true,
             names: container.names,
             docker_port: Some(port),
@@ -94,11 +98,22 @@ impl Entry {
         Some(PodInterface {
             veth: self.docker_port.clone().unwrap_or(made.veth),
             ports: self.ports.clone(),
+            other_addresses: self.other_addresses.clone(),
             ..made
         })
     }
 
     fn is_unknown(&self) -> bool {
+        self.labels.contains_key(UNKNOWN) && self.docker_port.is_none()
+    }
+
+    /// Makes a container of Docker wait: it has no names, and policies isolate it in all its networks.
+    pub(super) fn hold(&mut self) {
+        self.labels = BTreeMap::from([(UNKNOWN.to_owned(), String::new())]);
+        self.names.clear();
+    }
+
+    pub(super) fn is_held(&self) -> bool {
         self.labels.contains_key(UNKNOWN)
     }
 
@@ -230,6 +245,7 @@ impl Attachments {
             labels: request.labels.clone(),
             mac: request.mac,
             addresses: addresses.to_vec(),
+            other_addresses: Vec::new(),
             foreign: request.no_address || !request.addresses.is_empty(),
             names: valid_names(&request.names),
             ports: request.ports.clone(),

@@ -11,6 +11,7 @@ use wire::Mac;
 
 use super::attachments::Entry;
 use super::{Endpoints, key};
+use crate::host::Dockerd;
 
 /// Stands for the name of the interface, which Docker's API does not tell.
 const IFNAME: &str = "docker";
@@ -30,6 +31,8 @@ pub struct Container {
     pub mac: Mac,
     /// Its address.
     pub address: IpNet,
+    /// Those in Docker's other networks.
+    pub other_addresses: Vec<IpNet>,
 }
 
 impl Endpoints {
@@ -37,7 +40,13 @@ impl Endpoints {
     ///
     /// `ports` have the MAC address at their other end. A container can change that, so it keeps the
     /// port that was found first.
-    pub async fn set_docker(&self, containers: Vec<Container>, mut ports: BTreeMap<String, Mac>) {
+    ///
+    /// Returns why a container cannot be admitted yet. The caller tries again.
+    pub async fn set_docker(
+        &self,
+        containers: Vec<Container>,
+        mut ports: BTreeMap<String, Mac>,
+    ) -> Option<String> {
         let known = self.attachments.lock().of_docker();
         let containers = containers.into_iter().map(|container| {
             let attachment = AttachmentRef::new(&container.id, IFNAME);
@@ -59,7 +68,12 @@ impl Endpoints {
                 Entry::of_docker(container, port.unwrap_or_default()),
             )
         });
-        self.replace_docker(entries.collect()).await;
+        self.replace_docker(entries.collect()).await
+    }
+
+    /// See [`Enforcement::set_docker`](crate::policies::enforcement::Enforcement::set_docker).
+    pub fn set_dockerd(&self, dockerd: Dockerd) {
+        self.enforcement.set_docker(dockerd);
     }
 
     /// Allocates the address that a container has from `--ip`, outside of Docker's own.
@@ -138,18 +152,36 @@ impl Endpoints {
         self.attachments.lock().of_docker().len()
     }
 
-    async fn replace_docker(&self, entries: BTreeMap<AttachmentRef, Entry>) {
-        self.record_docker(&entries).await;
+    async fn replace_docker(&self, entries: BTreeMap<AttachmentRef, Entry>) -> Option<String> {
+        let waiting = self.record_docker(entries.clone()).await;
         // Also without a change: an earlier release may have failed.
         if let Err(error) = self.release_docker(&entries).await {
             tracing::debug!(%error, "cannot release the fixed addresses of ended containers");
         }
+        waiting
     }
 
-    async fn record_docker(&self, entries: &BTreeMap<AttachmentRef, Entry>) {
-        let before = self.attachments.lock().of_docker();
-        if before == *entries {
-            return;
+    /// A container that cannot be admitted is [held](Entry::hold), and stays behind the gate.
+    async fn record_docker(&self, mut entries: BTreeMap<AttachmentRef, Entry>) -> Option<String> {
+        let (before, mut waiting) = (self.attachments.lock().of_docker(), None);
+        // A container has another port after each start.
+        let is_new = |attachment: &AttachmentRef, entry: &Entry| {
+            let last = before.get(attachment);
+            last.is_none_or(|last| last.is_held() || last.docker_port != entry.docker_port)
+        };
+        let mut hold = |entry: &mut Entry, name: &PodRef, error: ApiError| {
+            waiting.get_or_insert(format!("the container {name} reaches nobody: {error}"));
+            entry.hold();
+        };
+        for (attachment, entry) in &mut entries {
+            if let Some(pod) = entry.pod.clone().filter(|_| is_new(attachment, entry))
+                && let Err(error) = self.enforcement.check_ready(&pod)
+            {
+                hold(entry, &pod, error);
+            }
+        }
+        if before == entries {
+            return waiting;
         }
         let gone: Vec<_> = before
             .keys()
@@ -158,8 +190,9 @@ impl Endpoints {
         let changed = entries
             .iter()
             .filter(|(attachment, entry)| before.get(attachment) != Some(entry));
-        let changed =
-            changed.filter_map(|(attachment, entry)| Some((attachment, entry.pod_of(attachment)?)));
+        let changed = changed.filter_map(|(attachment, entry)| {
+            Some((attachment.clone(), entry.pod_of(attachment)?))
+        });
         let changed: Vec<_> = changed.collect();
         // At once, because Docker gives the address of one container to the next.
         self.inventory.update(|inventory| {
@@ -167,7 +200,7 @@ impl Endpoints {
                 inventory.remove_pod(attachment);
             }
             for (attachment, pod) in &changed {
-                inventory.add_pod((*attachment).clone(), pod.clone());
+                inventory.add_pod(attachment.clone(), pod.clone());
             }
             true
         });
@@ -179,13 +212,24 @@ impl Endpoints {
             self.rules.remove(attachment.clone()).await;
         }
         for (attachment, pod) in changed {
-            // Until the rules know the container, they keep it from leaving.
-            self.egress
-                .admit(&pod.pod)
-                .await
-                .ignore("the condition says why it failed");
-            self.rules.add(attachment.clone(), pod.interface).await;
+            let Some(entry) = entries.get_mut(&attachment) else {
+                continue;
+            };
+            let admitted = async {
+                self.enforcement.admit(&pod.pod).await?;
+                self.egress.admit(&pod.pod).await
+            };
+            if let Err(error) = admitted.await
+                && is_new(&attachment, entry)
+            {
+                hold(entry, &pod.pod, error);
+            }
+            match entry.is_held() {
+                true => self.rules.remove(attachment).await,
+                false => self.rules.add(attachment, pod.interface).await,
+            }
         }
-        self.attachments.lock().replace_docker(entries.clone());
+        self.attachments.lock().replace_docker(entries);
+        waiting
     }
 }

@@ -25,19 +25,6 @@ pub(crate) fn local_networks() -> Vec<IpNet> {
         .unwrap_or_default()
 }
 
-/// Whether kube-proxy forwards Services with IPVS.
-pub(crate) fn has_ipvs_services() -> Result<bool, NetlinkError> {
-    let mut netlink = Netlink::open()?;
-    let Some(link) = netlink.link(IPVS)? else {
-        return Ok(false);
-    };
-    let mut addresses = netlink.addresses(link.index)?.into_iter();
-    Ok(addresses.any(|one| match one {
-        IpNet::V4(_) => true,
-        IpNet::V6(one) => !one.addr().is_unicast_link_local(),
-    }))
-}
-
 pub(crate) fn is_link_local(network: &IpNet) -> bool {
     matches!(network, IpNet::V4(network) if network.addr().is_link_local())
 }

@@ -54,7 +54,9 @@ impl Host {
         let mut deleted = Vec::new();
         let networks: BTreeSet<_> = self.spec.addresses.iter().map(IpNet::trunc).collect();
         for network in &networks {
-            for route in self.netlink.dropping_routes(*network)? {
+            let mut routes = self.netlink.dropping_routes(*network)?;
+            routes.retain(|route| !super::unreachable::is_own(route));
+            for route in routes {
                 self.netlink.del_dropping_route(&route)?;
                 deleted.push(format!(
                     "delete the route that drops packets for {}",

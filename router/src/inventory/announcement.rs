@@ -31,6 +31,8 @@ pub(super) struct AnnouncedNode {
     /// `None` before weft 0.4.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) egress: Option<super::EgressOffer>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) has_policies: bool,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -47,15 +49,16 @@ pub(super) struct AnnouncedPod {
 }
 
 impl Announcement {
-    pub(super) const fn node(
-        addresses: BTreeSet<IpAddr>,
-        overlay_addresses: BTreeSet<IpAddr>,
+    pub(super) fn node(
+        [addresses, overlay_addresses]: [BTreeSet<IpAddr>; 2],
         egress: Option<super::EgressOffer>,
+        has_policies: bool,
     ) -> Self {
         Self::Node(AnnouncedNode {
             addresses,
             overlay_addresses,
             egress,
+            has_policies,
         })
     }
 

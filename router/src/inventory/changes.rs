@@ -70,6 +70,7 @@ impl Snapshot {
             || self.services != earlier.services
             || self.addresses != earlier.addresses
             || self.egress != earlier.egress
+            || self.has_policies != earlier.has_policies
             || !Arc::ptr_eq(&self.nodes, &earlier.nodes)
     }
 

@@ -41,6 +41,8 @@ pub struct Peer {
     pub addresses: [BTreeSet<IpAddr>; 2],
     /// Its egress addresses. `None` if its release ignores `weft/egress`.
     pub egress: Option<super::EgressOffer>,
+    /// Whether it has said that it has network policies.
+    pub has_policies: bool,
     /// Its pods.
     pub pods: Vec<Arc<Pod>>,
     /// A hash of each pod's record, so that an unchanged one is not parsed or stored again. Empty if
@@ -131,12 +133,6 @@ impl Snapshot {
     /// What another node has announced.
     pub fn peer(&self, id: PeerId) -> Option<&Peer> {
         self.peers.get(id).map(Arc::as_ref)
-    }
-
-    /// Whether the router of another node is away. After a start, all are until they announce.
-    pub fn has_away_peers(&self, except: &BTreeSet<PeerName>) -> bool {
-        self.peers()
-            .any(|(_, peer)| peer.is_away && !except.contains(&peer.name))
     }
 
     /// The other nodes in the order of their last announcements.
@@ -230,6 +226,7 @@ impl Snapshot {
             is_away,
             addresses: <[_; 2]>::default(),
             egress: None,
+            has_policies: false,
             pods: Vec::new(),
             hashes: Vec::new(),
             names: NodeNames::default(),
@@ -257,7 +254,7 @@ impl Snapshot {
                     }
                     Some(Announcement::Node(node)) => {
                         peer.addresses = [node.addresses, node.overlay_addresses];
-                        peer.egress = node.egress;
+                        (peer.egress, peer.has_policies) = (node.egress, node.has_policies);
                         continue;
                     }
                     Some(Announcement::Service(service)) => {

@@ -71,8 +71,11 @@ impl Peer {
 
     /// Without the pods whose records have these hashes.
     fn records(&self, except: &BTreeSet<u64>) -> Vec<Announcement> {
-        let [addresses, overlay_addresses] = self.addresses.clone();
-        let node = Announcement::node(addresses, overlay_addresses, self.egress.clone());
+        let node = Announcement::node(
+            self.addresses.clone(),
+            self.egress.clone(),
+            self.has_policies,
+        );
         let mut names: HashMap<_, Vec<_>> = HashMap::new();
         for (name, pod) in self.names.iter() {
             let key = (&pod.namespace, &pod.name);

@@ -20,6 +20,7 @@ use crate::host::PROTOCOL;
 use crate::host::devices::{existing, is_device};
 use crate::host::route_copies::{RouteCopies, Traffic};
 use crate::rules::installed_tables::lacks_bridge_tables;
+use crate::rules::stamp::inherit_stamp;
 use crate::rules::switch::DEVICE_TTL;
 use crate::rules::{IpFamily, vxlan_device_of};
 use crate::settings::Settings;
@@ -235,6 +236,7 @@ impl Devices {
         // Fails without IPv6 or a writable `/proc/sys`.
         let accept_ra = sysctl::interface(sysctl::Family::V6, &device.name, "accept_ra");
         sysctl::write(&accept_ra, "0").ignore("then weft has not changed the default either");
+        inherit_stamp(netlink, bridge, index);
         netlink.set_master(index, Some(bridge))?;
         if let Some(tap) = netlink.link(&self.tap)?.filter(|tap| tap.master.is_some()) {
             netlink.set_master(tap.index, None)?;

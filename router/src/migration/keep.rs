@@ -107,7 +107,7 @@ impl Reconciler for Migration {
 
     async fn run(&mut self) -> Findings {
         // Read first: an earlier snapshot could lack the pods of peers.
-        let is_enforcing = self.reporter.enforcement.progress() == Progress::Enforcing;
+        let is_enforcing = self.reporter.enforcement.progress() == Progress::Current;
         let inventory = self.reporter.inventory.snapshot();
         let knows_pods = is_enforcing && inventory.is_listed();
         let label = inventory.own_node().and_then(|node| node.labels.get(LABEL));

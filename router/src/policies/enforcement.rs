@@ -3,6 +3,8 @@
 //!
 //! A pod is isolated before it starts. So [`Enforcement::isolate`] returns once the kernel has its
 //! rules. All other changes are gathered for a moment.
+//!
+//! Nothing waits for other nodes: no rule allows a pod that is not announced yet.
 
 mod answers;
 mod denied;
@@ -13,30 +15,35 @@ mod saved;
 mod strangers;
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::net::IpAddr;
+use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
 use control::{ApiError, PodRef, PolicyFilesStatus};
 use hostnet::errors::ResultExt as _;
-use hostnet::nft::{Nft, NftError};
+use hostnet::kernel::Feature;
+use hostnet::nft::NftError;
 use policy::Closed;
 use tokio::sync::watch;
 use tokio::time::timeout;
-use wire::Trouble;
+use wire::{PeerName, Trouble};
 
 use crate::conditions::Conditions;
+use crate::host::Dockerd;
 use crate::inventory::Inventory;
 use crate::policies::Policies;
 use crate::policies::compiled::Compiled;
 use crate::policies::keeper::PolicyKeeper;
 use crate::policies::lookups::Lookups;
+use crate::policies::reuse::Reuse;
 use crate::policies::rules::{Enforced, PolicyRules};
-use crate::rules::TableKind;
 use crate::rules::installed_tables::lacks_bridge_tables;
-use crate::settings::Settings;
+use crate::settings::{DockerChoice, Settings};
 use crate::shared::Shared;
 use crate::shortcuts::Shortcut;
+use crate::state::StateFile;
 
 use denied::DeniedLog;
 pub use denied::follow as follow_denied;
@@ -46,8 +53,6 @@ use strangers::Strangers;
 
 /// How long a pod waits for its labels, or for the policies after a start.
 const PATIENCE: Duration = Duration::from_secs(5);
-/// After this time, new pods start without waiting for policies.
-const STARTING: Duration = Duration::from_secs(30);
 
 /// The policies and their enforcement. Clones share them.
 #[derive(Debug, Clone)]
@@ -55,16 +60,24 @@ pub struct Enforcement {
     /// It also counts the changes of the policies.
     inventory: Inventory,
     policies: Shared<Policies>,
-    /// `None` if policies are not enforced, or the kernel lacks nftables.
+    /// The setting `--network-policy`.
+    is_enabled: bool,
+    /// `None` if the kernel lacks nftables.
     keeper: Option<Shared<PolicyKeeper>>,
+    log_group: u16,
     progress: Arc<watch::Sender<Progress>>,
-    started: Instant,
+    /// Whether a pod could not start, because the policies were not read yet.
+    has_refused: Arc<AtomicBool>,
+    guards: Shared<BTreeSet<Guard>>,
+    /// See [`Enforced::docker_group`]. Docker's proxies may outlive it.
+    docker_group: Shared<Option<u64>>,
     /// Whether the last run has saved what it knew.
     is_restored: bool,
     /// Whether the pods that ended with the machine's last boot are removed.
     has_checked_pods: Arc<AtomicBool>,
     denied: Shared<DeniedLog>,
     strangers: Shared<Strangers>,
+    reuse: Shared<Reuse>,
     lookups: Shared<Lookups>,
     learner: Shared<Learner>,
     /// The result of [`Self::unknown_pods`], with the change that it follows from.
@@ -81,15 +94,26 @@ pub struct Enforcement {
     shortcut: Shortcut,
 }
 
-/// How much is known after a start. Until it is enough, the kernel keeps the rules of the last run.
+/// How much is known after a start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Progress {
-    /// The policies are being read.
+    /// The policies are being read. The kernel keeps the rules of the last run.
     Reading,
-    /// The policies are known, but not yet the pods of all other nodes.
-    Meeting,
-    /// The policies are enforced.
-    Enforcing,
+    /// That takes long, so the saved policies are enforced. They may lack those of a new pod.
+    Saved,
+    /// The policies are read, and enforced.
+    Current,
+}
+
+/// A reason other than a policy to close the pods while rules are missing.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Guard {
+    /// Egress gateways are in use.
+    Gateways,
+    /// Only rules separate this network from the host's others.
+    AdditionalNetwork,
+    /// The last run had one of these.
+    LastRun,
 }
 
 impl Enforcement {
@@ -102,6 +126,11 @@ impl Enforcement {
     ) -> Self {
         let mut policies = Policies::new(inventory.clone());
         let is_restored = saved::load(&settings.state_dir, &mut policies);
+        let has_policies = settings.network_policy && policies.manifests().policies() > 0;
+        inventory.update(|all| all.set_has_policies(has_policies));
+        // The peers know the pods that have ended meanwhile, too.
+        let mut reuse = Reuse::new(StateFile::Absences.load(&settings.state_dir));
+        reuse.follow(&inventory.snapshot(), Instant::now());
         let (lookups, learner) = lookups::load(settings);
         let rules = PolicyRules {
             bridge: settings.bridge.clone(),
@@ -111,34 +140,30 @@ impl Enforcement {
                 .networks()
                 .filter(|_| !settings.migrate_from.is_empty())
                 .collect(),
+            // No other router of this machine has that port.
+            log_group: settings.vxlan_port,
         };
-        let keeper = match settings.network_policy {
-            true => PolicyKeeper::open(rules).map(Some),
-            // There may be rules of an earlier run.
-            false => {
-                super::veth_filters::update(&settings.bridge, &Enforced::default());
-                Nft::open()
-                    .and_then(|mut nft| nft.apply(&TableKind::Policy.deletion(&settings.bridge)))
-                    .map(|()| None)
-            }
-        };
-        let keeper = match keeper {
-            Ok(keeper) => keeper.map(Shared::new),
-            Err(error) => {
-                conditions.raise(Trouble::PoliciesNotEnforced, error.to_string());
-                None
-            }
-        };
+        let keeper = PolicyKeeper::open(rules)
+            .inspect_err(|error| conditions.raise(Trouble::PoliciesNotEnforced, error.to_string()));
+        let is_additional = !settings.network.is_default() && !settings.kubernetes;
+        let guards = BTreeSet::from_iter(is_additional.then_some(Guard::AdditionalNetwork));
+        let has_docker = !settings.kubernetes && settings.docker != DockerChoice::Off;
+        let dockerd = (settings.network_policy && has_docker).then(Dockerd::find);
         Self {
             inventory,
             policies: Shared::new(policies),
-            keeper,
+            is_enabled: settings.network_policy,
+            keeper: keeper.ok().map(Shared::new),
+            log_group: settings.vxlan_port,
             progress: Arc::new(watch::Sender::new(Progress::Reading)),
-            started: Instant::now(),
+            has_refused: Arc::default(),
+            guards: Shared::new(guards),
+            docker_group: Shared::new(dockerd.flatten().and_then(recognisable_group)),
             is_restored,
             has_checked_pods: Arc::default(),
             denied: Shared::default(),
             strangers: Shared::default(),
+            reuse: Shared::new(reuse),
             lookups: Shared::new(lookups),
             learner: Shared::new(learner),
             unknown: Shared::default(),
@@ -153,7 +178,42 @@ impl Enforcement {
 
     /// Whether policies are enforced on this node.
     pub const fn is_on(&self) -> bool {
-        self.keeper.is_some()
+        self.is_enabled && self.keeper.is_some()
+    }
+
+    /// Says whether a reason to close the pods holds.
+    pub fn guard(&self, reason: Guard, holds: bool) {
+        let mut guards = self.guards.lock();
+        let has_changed = match holds {
+            true => guards.insert(reason),
+            false => guards.remove(&reason),
+        };
+        if has_changed {
+            self.inventory.notify();
+        }
+    }
+
+    /// Ends the separation from the nodes that are back.
+    pub fn end_absences(&self) {
+        if self.reuse.lock().is_due(Instant::now()) {
+            self.inventory.notify();
+        }
+    }
+
+    /// An address that is kept from a node, and that node.
+    pub fn separated(&self) -> Option<(IpAddr, PeerName)> {
+        let (address, id) = self.reuse.lock().example?;
+        let inventory = self.inventory.snapshot();
+        let peer = inventory.peer(id).filter(|peer| peer.is_away)?;
+        Some((address, peer.name.clone()))
+    }
+
+    /// Says which process Docker runs in now.
+    pub fn set_docker(&self, dockerd: Dockerd) {
+        let group = self.is_on().then(|| recognisable_group(dockerd)).flatten();
+        if std::mem::replace(&mut *self.docker_group.lock(), group) != group {
+            self.inventory.notify();
+        }
     }
 
     /// Number of policies that are enforced; `None` if that is off.
@@ -266,26 +326,65 @@ impl Enforcement {
     /// Isolates a new pod of the inventory before it gets its interface.
     ///
     /// # Errors
-    /// There are policies, but the kernel does not enforce them.
+    /// Its policies are not known, or the kernel does not enforce them.
     pub async fn isolate(&self, pod: &PodRef, limit: Duration) -> Result<(), ApiError> {
-        if !self.is_on() {
-            return Ok(());
-        }
-        // Without an answer, the pod is isolated until its labels are known.
-        if self.progress() == Progress::Enforcing || self.started.elapsed() < STARTING {
+        if self.is_enabled {
             timeout(limit.min(PATIENCE), self.wait_for(pod))
                 .await
-                .ignore("the pod is isolated until its labels are known");
+                .ignore("the pod is refused, or isolated until its labels are known");
         }
-        // Later, `policies_waiting` is raised instead, because an old node never announces its pods.
-        let is_early = self.progress() == Progress::Meeting && self.started.elapsed() < STARTING;
-        if is_early && self.read(|policies| policies.manifests().policies() > 0) {
+        self.admit(pod).await
+    }
+
+    /// Checks that a new pod could be admitted, without a change of the rules.
+    ///
+    /// # Errors
+    /// As [`Self::isolate`].
+    pub fn check_ready(&self, pod: &PodRef) -> Result<(), ApiError> {
+        self.check_known(pod)?;
+        let failure = self.conditions.message(Trouble::PoliciesNotEnforced);
+        let failure = failure.filter(|_| self.policies().is_some_and(|count| count > 0));
+        failure.map_or(Ok(()), |why| {
+            Err(ApiError::not_ready(why, "see weft status"))
+        })
+    }
+
+    fn check_known(&self, pod: &PodRef) -> Result<(), ApiError> {
+        if !self.is_enabled {
+            return Ok(());
+        }
+        if self.progress() < Progress::Current {
+            self.has_refused.store(true, Relaxed);
             return Err(ApiError::not_ready(
-                "network policies wait for other nodes to announce their pods",
-                "try again in a few seconds",
+                "the network policies have not been read since the router started",
+                "try again in a few seconds, and see weft status",
             ));
         }
-        self.enforce().await.map_err(|error| {
+        if let Some(file) = self.read(|all| all.unread_for(&pod.namespace).map(Path::to_owned)) {
+            return Err(ApiError::not_ready(
+                format!(
+                    "{} cannot be read, and may have a policy for {pod}",
+                    file.display()
+                ),
+                "correct or remove it: weft status says what is wrong",
+            ));
+        }
+        Ok(())
+    }
+
+    /// [`Self::isolate`] without waiting.
+    ///
+    /// # Errors
+    /// As there.
+    pub async fn admit(&self, pod: &PodRef) -> Result<(), ApiError> {
+        self.check_known(pod)?;
+        let enforced = match self.keeper {
+            None if self.is_enabled && self.read(|all| all.manifests().policies() > 0) => {
+                Err("the kernel lacks nftables".to_owned())
+            }
+            _ => self.enforce().await,
+        };
+        enforced.map_err(|error| {
             ApiError::not_ready(
                 format!("the network policies for the pod cannot be enforced: {error}"),
                 "see weft status, or set --network-policy off",
@@ -293,19 +392,23 @@ impl Enforcement {
         })
     }
 
-    /// Waits until the policies are enforced.
-    async fn enforcing(&self) {
-        let is_enforcing = |progress: &Progress| *progress == Progress::Enforcing;
+    /// Whether pods wait for the policies to be read.
+    pub fn holds_up_pods(&self) -> bool {
+        self.progress() < Progress::Current && self.has_refused.load(Relaxed)
+    }
+
+    /// Waits until this much is known.
+    async fn reaches(&self, wanted: Progress) {
         self.progress
             .subscribe()
-            .wait_for(is_enforcing)
+            .wait_for(|progress| *progress >= wanted)
             .await
             .ignore("self has the sender");
     }
 
     async fn wait_for(&self, pod: &PodRef) {
         let mut changes = self.changes();
-        self.enforcing().await;
+        self.reaches(Progress::Current).await;
         while !self.inventory.snapshot().is_known(pod) {
             if changes.changed().await.is_err() {
                 return;
@@ -318,26 +421,11 @@ impl Enforcement {
     /// # Errors
     /// There are policies, but the kernel does not enforce them.
     pub async fn enforce(&self) -> Result<(), String> {
-        if self.progress() < Progress::Enforcing {
+        if self.progress() == Progress::Reading {
             return Ok(());
         }
         self.with_keeper(|own, keeper| own.report(own.enforce_with(keeper)))
             .await
-    }
-
-    /// Enforces the saved policies, unless the kernel still has the rules of the last run.
-    pub async fn enforce_saved(&self) {
-        let enforce = |own: &Self, keeper: &mut PolicyKeeper| -> Result<(), NftError> {
-            if keeper.has_rules()? {
-                return Ok(());
-            }
-            own.enforce_with(keeper)?;
-            // If the policies are unchanged, only the kernel's rules are missing.
-            keeper.restore().map(drop)
-        };
-        self.with_keeper(move |own, keeper| own.report(enforce(own, keeper)))
-            .await
-            .ignore("the condition says why it failed");
     }
 
     /// Runs work that [reports](Self::report) its result. The keeper is locked meanwhile, so that an
@@ -362,27 +450,29 @@ impl Enforcement {
             return Ok(());
         }
         let (inventory, last) = (self.inventory.snapshot(), self.compiled.lock().take());
-        let pods = inventory.interfaces().cloned().collect();
-        if self.read(|policies| policies.manifests().policies() == 0) {
+        let separated = self.reuse.lock().follow(&inventory, Instant::now());
+        let mut wanted = Enforced {
+            pods: inventory.interfaces().cloned().collect(),
+            is_guarded: !self.guards.lock().is_empty() || !separated.is_empty(),
+            separated,
+            docker_group: *self.docker_group.lock(),
+            ..Enforced::default()
+        };
+        if !self.is_enabled {
+            keeper.withdraw(wanted)?;
+        } else if self.read(Policies::is_empty) {
             // Without policies, the pods of other nodes do not matter.
             self.set_closed(Closed::default());
             self.lookups.lock().set_domains(BTreeSet::new());
             self.watch(None);
-            keeper.enforce(Enforced {
-                pods,
-                ..Enforced::default()
-            })?;
+            keeper.enforce(wanted)?;
         } else {
             let is_first = last.is_none();
             let mut compiled = last.unwrap_or_else(|| Compiled::new(&inventory));
             let update = compiled.update(&self.policies, &inventory, &self.lookups);
             self.set_closed(compiled.closed().clone());
-            let mut wanted = Enforced {
-                audited: compiled.audited.clone(),
-                watch: self.watch(Some(&compiled)),
-                pods,
-                ..Enforced::default()
-            };
+            wanted.audited.clone_from(&compiled.audited);
+            wanted.watch = self.watch(Some(&compiled));
             if is_first {
                 wanted.verdicts.apply(update);
                 keeper.enforce(wanted)?;
@@ -392,9 +482,40 @@ impl Enforcement {
             *self.compiled.lock() = Some(compiled);
         }
         self.shortcut.invalidate();
+        if keeper.has_other_filters() {
+            self.keep_filters_with(keeper);
+        }
         keeper.check_complete()?;
         *self.enforced.lock() = Some(change);
         Ok(())
+    }
+
+    /// Gives the bridge's ports the filters of the stamp. Returns whether some are left for later.
+    pub async fn keep_filters(&self) -> bool {
+        let (Some(keeper), own) = (&self.keeper, self.clone()) else {
+            return false;
+        };
+        let kept = keeper.blocking(move |keeper| own.keep_filters_with(keeper));
+        kept.await.unwrap_or(false)
+    }
+
+    fn keep_filters_with(&self, keeper: &mut PolicyKeeper) -> bool {
+        const SUBJECT: &str = "filters";
+        let error = match keeper.keep_filters() {
+            Ok(is_pending) => {
+                self.conditions
+                    .clear_for(Trouble::PoliciesUnguarded, SUBJECT);
+                return is_pending;
+            }
+            Err(error) => anyhow::Error::from(error),
+        };
+        let message = format!(
+            "pods would be open if another program deleted weft's nftables rules: {error:#}. Run \
+             `modprobe -a cls_bpf sch_ingress` on the node"
+        );
+        self.conditions
+            .raise_for(Trouble::PoliciesUnguarded, SUBJECT, message);
+        true
     }
 
     fn set_closed(&self, closed: Closed) {
@@ -417,26 +538,36 @@ impl Enforcement {
         *self.closed.lock() = closed;
     }
 
-    /// Restores the kernel's rules if another program has changed them.
-    pub async fn restore(&self) {
-        self.with_keeper(Self::restore_with)
-            .await
-            .ignore("the condition says why it failed");
+    /// Restores the kernel's rules if another program has changed them. Returns whether the stamp
+    /// still waits for the node's other rules.
+    pub async fn restore(&self) -> bool {
+        let (Some(keeper), own) = (&self.keeper, self.clone()) else {
+            return false;
+        };
+        let restore = move |keeper: &mut PolicyKeeper| {
+            own.report(own.restore_with(keeper))
+                .ignore("the condition says why it failed");
+            keeper.lacks_stamp()
+        };
+        keeper.blocking(restore).await.unwrap_or(false)
     }
 
-    fn restore_with(&self, keeper: &mut PolicyKeeper) -> Result<(), String> {
-        if self.has_failed() {
-            return match self.progress() < Progress::Enforcing {
-                true => Ok(()),
-                false => self.report(self.enforce_with(keeper)),
-            };
+    fn restore_with(&self, keeper: &mut PolicyKeeper) -> Result<(), NftError> {
+        let is_reading = self.progress() == Progress::Reading;
+        // Until they are read, the policies are those of the last run.
+        let needs_saved = is_reading && self.is_restored && !keeper.has_earlier_rules()?;
+        if needs_saved || !is_reading && self.has_failed() {
+            self.enforce_with(keeper)?;
         }
-        let restored = keeper.restore();
-        if let Ok(true) = restored {
+        if keeper.restore()? {
             self.shortcut.invalidate();
             tracing::warn!("rules of network policies restored after a change by another program");
         }
-        self.report(restored.map(drop))
+        if keeper.has_other_filters() {
+            self.shortcut.invalidate();
+            self.keep_filters_with(keeper);
+        }
+        Ok(())
     }
 
     fn report(&self, result: Result<(), impl Into<anyhow::Error>>) -> Result<(), String> {
@@ -451,4 +582,11 @@ impl Enforcement {
         self.conditions.raise(Trouble::PoliciesNotEnforced, message);
         Err(failed)
     }
+}
+
+/// The ID of Docker's control group, if the kernel can match it.
+fn recognisable_group(dockerd: Dockerd) -> Option<u64> {
+    static CAN_MATCH: LazyLock<bool> =
+        LazyLock::new(|| matches!(Feature::Socket.is_missing(), Ok(false)));
+    dockerd.control_group().filter(|_| *CAN_MATCH)
 }

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{File as Opened, Metadata};
 use std::io::{self, Read as _};
+use std::mem::replace;
 use std::path::{Path, PathBuf};
 
 use control::policy_files::{self, Role, Stamp};
@@ -16,7 +17,8 @@ use wire::Trouble;
 
 use crate::conditions::Conditions;
 use crate::policies::enforcement::{Enforcement, Progress};
-use crate::policies::{Kind, Name, parse};
+use crate::policies::unread::Scope;
+use crate::policies::{Kind, Manifests, Name, parse};
 
 /// Largest file in bytes.
 const MAX_FILE: u64 = 4 << 20;
@@ -30,8 +32,8 @@ pub struct PolicyFiles {
     files: BTreeMap<PathBuf, File>,
     /// Whether the manifests of these files apply.
     is_applied: bool,
-    /// Whether each file was valid once. Until then, the policies of the last run stay.
-    was_complete: bool,
+    /// Whether the policies of the directory are known, from this run or the last.
+    is_known: bool,
     /// The files with a condition.
     reported: BTreeSet<String>,
 }
@@ -42,19 +44,30 @@ struct File {
     /// Identifies the version that was read, and the one that was last seen.
     read: Option<Stamp>,
     seen: Stamp,
-    /// The manifests of its last valid version. `None` if this router has not seen one.
+    /// The manifests of its last valid version. `None` if no router has seen one.
     manifests: Option<Vec<(Name, Value)>>,
+    /// Whom it may concern, while no version was valid as a whole.
+    unread: Option<Scope>,
     problem: Option<String>,
 }
 
 impl PolicyFiles {
-    /// Reads nothing yet.
-    pub const fn new(directory: PathBuf) -> Self {
+    /// Begins with the versions that the last run has read.
+    pub fn new(directory: PathBuf, saved: &Manifests) -> Self {
+        let mut files: BTreeMap<PathBuf, File> = BTreeMap::new();
+        for (name, value, path) in saved.with_files() {
+            if let Some(path) = path {
+                let manifests = &mut files.entry(path.to_owned()).or_default().manifests;
+                manifests
+                    .get_or_insert_default()
+                    .push((name.clone(), value.clone()));
+            }
+        }
         Self {
             directory,
-            files: BTreeMap::new(),
+            files,
             is_applied: false,
-            was_complete: false,
+            is_known: saved.with_files().next().is_some(),
             reported: BTreeSet::new(),
         }
     }
@@ -81,12 +94,18 @@ impl PolicyFiles {
         let problems = match changed {
             Ok(false) if self.is_applied => return,
             Ok(_) => {
-                self.is_applied = true;
+                (self.is_applied, self.is_known) = (true, true);
                 self.apply(enforcement)
             }
             Err(error) => {
                 self.is_applied = false;
-                BTreeMap::from([(String::new(), format!("{error}. The last policies apply"))])
+                let mut effect = "The last policies apply";
+                if !self.is_known {
+                    effect = "New containers wait";
+                    let unread = BTreeMap::from([(self.directory.clone(), Scope::All)]);
+                    enforcement.update(|all| replace(&mut all.unread, unread) != all.unread);
+                }
+                BTreeMap::from([(String::new(), format!("{error}. {effect}"))])
             }
         };
         self.report(problems, conditions);
@@ -95,7 +114,7 @@ impl PolicyFiles {
             let read = files.filter_map(|(path, file)| Some((path, file.read?)));
             enforcement.files_read(policy_files::version(read));
         }
-        enforcement.advance(Progress::Meeting);
+        enforcement.advance(Progress::Current);
     }
 
     /// Raises a condition for each file with a problem.
@@ -120,14 +139,24 @@ impl PolicyFiles {
     }
 
     /// Replaces all manifests by those of the files. Returns the problem of each file that has one.
-    fn apply(&mut self, enforcement: &Enforcement) -> BTreeMap<String, String> {
+    fn apply(&self, enforcement: &Enforcement) -> BTreeMap<String, String> {
         let (manifests, problems) = gathered(&self.files);
-        self.was_complete |= self.files.values().all(|file| file.manifests.is_some());
-        let names: BTreeSet<Name> = manifests.keys().copied().cloned().collect();
+        let mut names: BTreeSet<Name> = manifests.keys().copied().cloned().collect();
+        let files = self.files.iter();
+        let unread = files.filter_map(|(path, file)| Some((path.clone(), file.unread.clone()?)));
+        let unread = unread.collect();
+        let is_complete = self.files.values().all(|file| file.manifests.is_some());
         enforcement.update(|policies| {
+            let mut changed = replace(&mut policies.unread, unread) != policies.unread;
             let all = policies.manifests_mut();
-            let mut changed = false;
-            for kind in Kind::ALL.into_iter().filter(|_| self.was_complete) {
+            // A saved manifest that names no file may be from one that is broken now.
+            let unplaced = all.with_files().filter(|(.., path)| path.is_none());
+            names.extend(
+                unplaced
+                    .filter(|_| !is_complete)
+                    .map(|(name, ..)| name.clone()),
+            );
+            for kind in Kind::ALL {
                 changed |= all.keep(kind, &names);
             }
             for (name, (path, manifest)) in manifests {
@@ -183,15 +212,16 @@ fn read_changed(directory: &Path, files: &mut BTreeMap<PathBuf, File>) -> io::Re
     for (path, (role, data)) in found {
         let stamp = Stamp::of(data.as_ref());
         let file = files.entry(path.clone()).or_default();
-        let last = std::mem::replace(&mut file.seen, stamp);
+        let last = replace(&mut file.seen, stamp);
         // A file that is still being written is read when it is complete.
-        let is_writing = last != stamp && file.manifests.is_some();
+        let is_writing = last != stamp && file.read.is_some() && file.manifests.is_some();
         if file.read == Some(stamp) || is_writing {
             continue;
         }
         changed = true;
         file.read = Some(stamp);
-        let parsed = read(&path, data.as_ref()).and_then(|text| parse(&text));
+        let text = read(&path, data.as_ref());
+        let parsed = text.clone().and_then(|text| parse(&text));
         if role == Role::Other {
             let has_policy = |(manifests, _): &(Vec<(Name, Value)>, _)| {
                 manifests.iter().any(|(name, _)| name.is_policy())
@@ -203,6 +233,16 @@ fn read_changed(directory: &Path, files: &mut BTreeMap<PathBuf, File>) -> io::Re
             file.manifests = Some(Vec::new());
             continue;
         }
+        let had_any = file.manifests.as_ref().is_some_and(|all| !all.is_empty());
+        let was_valid = had_any && file.unread.is_none();
+        let is_valid = parsed
+            .as_ref()
+            .is_ok_and(|(_, problems)| problems.is_empty());
+        file.unread = match text {
+            _ if was_valid || is_valid => None,
+            Ok(text) => Scope::of(&unreadable(text)),
+            Err(_) => data.is_none_or(|data| data.len() > 0).then_some(Scope::All),
+        };
         file.problem = match parsed {
             // It may have been cut short.
             Ok((_, problems)) if !problems.is_empty() && file.manifests.is_some() => Some(format!(
@@ -216,11 +256,23 @@ fn read_changed(directory: &Path, files: &mut BTreeMap<PathBuf, File>) -> io::Re
             }
             Err(error) => Some(match file.manifests {
                 Some(_) => format!("{error}. The last valid version applies"),
-                None => format!("{error}. Its policies of the last run apply, if it had any"),
+                None => error,
             }),
         };
+        if let Some(problem) = file.problem.as_mut().filter(|_| file.unread.is_some()) {
+            problem.push_str(". New containers that it may concern wait");
+        }
     }
     Ok(changed)
+}
+
+/// The manifests of a text that cannot be read, or all of it if it is not YAML.
+fn unreadable(text: String) -> String {
+    let Ok(mut documents) = policy::documents(&text) else {
+        return text;
+    };
+    documents.retain(|one| !policy::is_unrelated(one) && Name::of(one).is_err());
+    Vec::from_iter(documents.iter().map(Value::to_string)).join("\n---")
 }
 
 /// The text of a file.

@@ -7,33 +7,31 @@ use std::time::Duration;
 
 use datapath::Datapath;
 use hostnet::errors::ResultExt as _;
-use hostnet::sysctl;
+use hostnet::{LinkEvents, sysctl};
 use tokio::sync::watch;
-use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 use wire::Trouble;
 
 use super::enforcement::{Enforcement, LookupUpkeep, Progress};
 use super::files::PolicyFiles;
+use super::records::Records;
 use crate::conditions::Conditions;
 use crate::driver::NodeHandle;
 use crate::driver::forwarder::Forwarder;
-use crate::host::local::has_ipvs_services;
 use crate::inventory::{Inventory, Snapshot};
 use crate::reconcile::{Finding, Findings, RARELY, Reconciler, Source, Tasks, changed, found};
 use crate::rules::packet_rules::SLOW_COMMIT;
 use crate::settings::Settings;
+use crate::shared::readable::Readable;
 
 /// Interval of the work that no event announces.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// How long after a restart the kernel keeps its rules while other nodes are missing. New pods wait
-/// meanwhile.
-const RETURNED: Duration = Duration::from_millis(2900);
-/// How long after a start other nodes and the API server are waited for.
+/// The same while pods are closed until all rules are back.
+const CLOSED_INTERVAL: Duration = Duration::from_millis(25);
+/// How long after a start the API server is waited for: until a condition names pods without labels,
+/// and until the saved policies apply.
 const SOUGHT: Duration = Duration::from_millis(3900);
 const SETTLED: Duration = Duration::from_millis(4900);
-/// How long other nodes may take to announce their pods until a condition is raised.
-const PATIENCE: Duration = Duration::from_secs(15);
 
 /// Starts the tasks.
 pub(crate) fn follow(
@@ -46,12 +44,12 @@ pub(crate) fn follow(
 ) {
     match settings.policies.clone() {
         Some(directory) => tasks.keep(Files {
-            files: PolicyFiles::new(directory),
+            files: enforcement.read(|all| PolicyFiles::new(directory, all.manifests())),
             enforcement: enforcement.clone(),
             conditions: conditions.clone(),
         }),
         None if settings.is_pod_network() => {}
-        None => enforcement.advance(Progress::Meeting),
+        None => enforcement.advance(Progress::Current),
     }
     tasks.keep(Enforcer {
         enforcement: enforcement.clone(),
@@ -64,18 +62,28 @@ pub(crate) fn follow(
     });
     tasks.keep(Meeting {
         enforcement: enforcement.clone(),
-        inventory: inventory.clone(),
-        node: node.clone(),
         forwarder: forwarder.clone(),
         progress: enforcement.follow_progress(),
         started: Instant::now(),
     });
+    let events = LinkEvents::open().and_then(LinkEvents::with_qdiscs);
+    if let Some(events) = events
+        .and_then(Readable::new)
+        .or_warn("cannot follow the bridge's ports")
+    {
+        tasks.keep(Ports {
+            enforcement: enforcement.clone(),
+            events,
+            is_pending: false,
+        });
+    }
     tasks.keep(LookupUpkeep::new(enforcement));
+    tasks.keep(Records::new(enforcement, &settings.bridge));
     tasks.keep(Upkeep {
         settings: Arc::clone(settings),
         enforcement: enforcement.clone(),
         lost_tables,
-        has_lost: false,
+        is_closed: false,
         started: Instant::now(),
     });
 }
@@ -139,6 +147,9 @@ impl Reconciler for Enforcer {
 
     async fn run(&mut self) -> Findings {
         let enforcement = &self.enforcement;
+        let has_policies = enforcement.policies().is_some_and(|count| count > 0);
+        self.inventory
+            .update(|all| all.set_has_policies(has_policies));
         self.changes.mark_unchanged();
         if self.announced.is_some() || enforcement.may_announce() {
             let inventory = self.inventory.snapshot();
@@ -171,18 +182,16 @@ impl Reconciler for Enforcer {
     }
 }
 
-/// Finds out who else is there: the other nodes after a start, and machines without weft.
+/// Ends the waits of a start, and finds machines without weft.
 struct Meeting {
     enforcement: Enforcement,
-    inventory: Inventory,
-    node: NodeHandle,
     forwarder: Forwarder,
     progress: watch::Receiver<Progress>,
     started: Instant,
 }
 
 impl Reconciler for Meeting {
-    const NAME: &str = "the search for the peers of policies";
+    const NAME: &str = "the waits of policies";
 
     fn interval(&self) -> Duration {
         INTERVAL
@@ -194,6 +203,7 @@ impl Reconciler for Meeting {
 
     async fn run(&mut self) -> Findings {
         let enforcement = &self.enforcement;
+        enforcement.end_absences();
         if enforcement.may_have_strangers() {
             let macs = self.forwarder.with(Datapath::macs);
             enforcement.find_strangers(&macs.unwrap_or_default());
@@ -204,62 +214,49 @@ impl Reconciler for Meeting {
             // The API server knows more than the disk, but may be away. Until then, the kernel
             // keeps the rules of the last run.
             if enforcement.is_restored() {
-                enforcement.advance(Progress::Meeting);
+                enforcement.advance(Progress::Saved);
             }
         }
-        let waiting = match enforcement.progress() {
-            Progress::Meeting => self.meet().await,
-            Progress::Reading | Progress::Enforcing => None,
-        };
-        Ok(found([(Trouble::PoliciesWaiting, waiting)]))
+        let waiting = enforcement.holds_up_pods().then(|| {
+            "new pods cannot start, because the network policies have not been read since the router \
+             started: check the API server, or the directory of --policies"
+                .to_owned()
+        });
+        let separated = enforcement.separated().map(|(address, node)| {
+            format!(
+                "the pod at {address} cannot talk to the pods of {node}, whose router is away and may \
+                 take it for an earlier pod: start that router, or remove the node"
+            )
+        });
+        Ok(found([(Trouble::PoliciesWaiting, waiting.or(separated))]))
     }
 }
 
-impl Meeting {
-    /// Begins to enforce the policies once all other nodes have announced their pods. Without
-    /// these, policies would forbid too much. Saved pods replace an answer, but may lack the latest
-    /// ones. Returns the message if it takes too long.
-    async fn meet(&self) -> Option<String> {
-        let (enforcement, time) = (&self.enforcement, self.started.elapsed());
-        let (is_seeking, mut unannounced, roaming) = self
-            .node
-            .read(|node, now| {
-                let mesh = node.mesh();
-                (
-                    mesh.size() == 1 && !mesh.targets(now).is_empty(),
-                    node.unannounced(),
-                    mesh.roaming(),
-                )
-            })
-            .await?;
-        let has_policies = enforcement.read(|policies| policies.manifests().policies() > 0);
-        if enforcement.is_restored() {
-            let is_away = self.inventory.snapshot().has_away_peers(&roaming);
-            let lacks_peers = is_seeking || !unannounced.is_empty() || is_away;
-            if has_policies && lacks_peers && time < RETURNED {
-                return None;
-            }
-            unannounced.clear();
-        } else if is_seeking && time < SOUGHT {
-            return None;
-        }
-        if unannounced.is_empty() {
-            enforcement.advance(Progress::Enforcing);
-            return None;
-        }
-        let names: Vec<_> = unannounced
-            .iter()
-            .take(3)
-            .map(|name| name.as_str())
-            .collect();
-        (has_policies && enforcement.is_on() && time >= PATIENCE).then(|| {
-            format!(
-                "network policies are not enforced yet, because {} other nodes have not announced their pods: {}. \
-                Run weft status there",
-                unannounced.len(),
-                names.join(", ")
-            )
-        })
+/// Keeps the filters of the stamp on all ports of the bridge.
+struct Ports {
+    enforcement: Enforcement,
+    events: Readable<LinkEvents>,
+    is_pending: bool,
+}
+
+impl Reconciler for Ports {
+    const NAME: &str = "the filters of the bridge's ports";
+    /// A pod's start changes its link several times, and each run reads all ports.
+    const PAUSE: Duration = Duration::from_millis(250);
+    const WAITS: Duration = SLOW_COMMIT;
+
+    fn interval(&self) -> Duration {
+        if self.is_pending { INTERVAL } else { RARELY }
+    }
+
+    async fn woken(&mut self) {
+        self.events.wait().await;
+    }
+
+    async fn run(&mut self) -> Findings {
+        self.events.get_mut().take();
+        self.is_pending = self.enforcement.keep_filters().await;
+        Ok(Vec::new())
     }
 }
 
@@ -268,7 +265,8 @@ struct Upkeep {
     settings: Arc<Settings>,
     enforcement: Enforcement,
     lost_tables: watch::Receiver<()>,
-    has_lost: bool,
+    /// Whether the stamp waits for the node's other rules.
+    is_closed: bool,
     started: Instant,
 }
 
@@ -278,22 +276,23 @@ impl Reconciler for Upkeep {
     const SOURCE: Source = Source::Network;
 
     fn may_rest(&self) -> bool {
-        !self.enforcement.has_failed()
+        !self.enforcement.has_failed() && !self.is_closed
+    }
+
+    fn interval(&self) -> Duration {
+        match self.is_closed {
+            true => CLOSED_INTERVAL,
+            false => Duration::from_secs(5),
+        }
     }
 
     async fn woken(&mut self) {
         changed(&mut self.lost_tables).await;
-        self.has_lost = true;
     }
 
     async fn run(&mut self) -> Findings {
         let enforcement = &self.enforcement;
-        // Until they are read, the policies are those of the last run.
-        let is_saved = enforcement.is_restored() && enforcement.progress() < Progress::Enforcing;
-        match std::mem::take(&mut self.has_lost) && is_saved {
-            true => enforcement.enforce_saved().await,
-            false => enforcement.restore().await,
-        }
+        self.is_closed = enforcement.restore().await;
         let has_policies = enforcement.policies().is_some_and(|count| count > 0);
         // Policies know pods by their addresses.
         let unguarded = (has_policies && !self.settings.spoof_guard).then(|| {
@@ -302,7 +301,6 @@ impl Reconciler for Upkeep {
         });
         Ok(found([
             (Trouble::PoliciesUnguarded, unguarded),
-            (Trouble::PoliciesIgnored, self.bypassed().await?),
             (Trouble::PoliciesWithoutLabels, self.unknown()),
             (Trouble::BridgeNetfilter, self.unfiltered(has_policies)),
         ]))
@@ -310,19 +308,6 @@ impl Reconciler for Upkeep {
 }
 
 impl Upkeep {
-    /// IPVS takes a Service's packets at the input hook, so they miss the rules for forwarding.
-    async fn bypassed(&self) -> anyhow::Result<Option<String>> {
-        let enforcement = &self.enforcement;
-        let has_egress = enforcement.read(|policies| policies.manifests().has_egress());
-        let is_bypassed =
-            enforcement.is_on() && has_egress && spawn_blocking(has_ipvs_services).await??;
-        Ok(is_bypassed.then(|| {
-            "egress rules do not apply to connections to Services, because kube-proxy runs in IPVS \
-             mode: set its mode to iptables or nftables, and reboot the node"
-                .to_owned()
-        }))
-    }
-
     fn unknown(&self) -> Option<String> {
         if !self.enforcement.is_on() || self.started.elapsed() < SOUGHT {
             return None;
@@ -375,7 +360,7 @@ mod tests {
                 let inventory = Inventory::new(settings, std::iter::empty());
                 let enforcement =
                     Enforcement::new(settings, inventory, conditions, shortcut.clone());
-                enforcement.advance(Progress::Enforcing);
+                enforcement.advance(Progress::Current);
                 let before = shortcut.generation();
                 enforcement.enforce().await.unwrap();
                 assert!(shortcut.generation() > before);
@@ -417,7 +402,7 @@ mod tests {
                 machine.lost_tables,
             );
             pass(50).await;
-            assert_eq!(enforcement.progress(), Progress::Enforcing);
+            assert_eq!(enforcement.progress(), Progress::Current);
 
             let is_enforced = || shell("nft list tables").contains("policy");
             assert!(!is_enforced());
@@ -432,18 +417,6 @@ mod tests {
             pass(300).await;
             assert!(is_enforced());
             assert!(bench.kinds().contains(&Trouble::PoliciesUnguarded));
-
-            shell("ip link add kube-ipvs0 type bridge");
-            shell("ip address add 10.96.0.1/32 dev kube-ipvs0");
-            pass(6000).await;
-            assert!(!bench.kinds().contains(&Trouble::PoliciesIgnored));
-            let egress = policy.replace("spec: {", "spec: {policyTypes: [Egress], ");
-            std::fs::write(&file, egress).unwrap();
-            pass(10_000).await;
-            assert!(bench.kinds().contains(&Trouble::PoliciesIgnored));
-            shell("ip link delete kube-ipvs0");
-            pass(6000).await;
-            assert!(!bench.kinds().contains(&Trouble::PoliciesIgnored));
         });
     }
 }

@@ -2,15 +2,21 @@
 
 use std::mem;
 
+use hostnet::errors::ResultExt as _;
 use hostnet::kernel::{Feature, Features, Missing};
 use hostnet::nft::{Family, NftError, Observed, Table};
+use hostnet::{Netlink, NetlinkError};
 use policy::{Tables, Update};
+use wire::Mac;
 
+use crate::policies::reuse::Separated;
+use crate::policies::rules::separation::separate;
 use crate::policies::rules::{Enforced, Generation, PolicyRules};
 use crate::policies::veth_filters;
 use crate::rules::installed_tables::{InstalledTables, lacks_bridge_tables};
+use crate::rules::stamp::{self, Filters};
 
-/// The rules of a node. There are none until a policy applies to one of its pods.
+/// The rules of a node. Until a policy applies to one of its pods, it has at most the [stamp].
 #[derive(Debug)]
 pub struct PolicyKeeper {
     rules: PolicyRules,
@@ -18,6 +24,21 @@ pub struct PolicyKeeper {
     state: Option<State>,
     /// The result of [`missing_features`] that the rules follow.
     missing: Features,
+    bridge_mac: Mac,
+    /// See [`Enforced::is_guarded`]. `None` while the kernel keeps the rules of the last run.
+    is_guarded: Option<bool>,
+    /// See [`Enforced::separated`], while there is no `state`.
+    separated: Vec<Separated>,
+    filters: FilterState,
+}
+
+/// Whether frames need the stamp.
+#[derive(Debug)]
+enum FilterState {
+    /// As in the last run.
+    Unknown,
+    Off,
+    On(Filters),
 }
 
 /// What the kernel has.
@@ -36,22 +57,31 @@ impl PolicyKeeper {
     /// # Errors
     /// The kernel does not open a socket.
     pub fn open(rules: PolicyRules) -> Result<Self, NftError> {
+        let installed = InstalledTables::open()?.with_large_sets(PolicyRules::large_sets());
+        let bridge = Netlink::open().and_then(|mut netlink| netlink.link(&rules.bridge));
         Ok(Self {
+            installed: installed.with_stamp(rules.bridge.clone()),
             rules,
-            installed: InstalledTables::open()?.with_large_sets(PolicyRules::large_sets()),
             state: None,
             missing: missing_features(),
+            // Without a bridge, nothing is stamped yet.
+            bridge_mac: bridge.ok().flatten().map_or(Mac::ZERO, |link| link.mac),
+            is_guarded: None,
+            separated: Vec::new(),
+            filters: FilterState::Unknown,
         })
     }
 
-    /// Whether the kernel has rules, perhaps of an earlier router. A saved copy does not count.
+    /// Whether the kernel still has the complete rules of an earlier router.
     ///
     /// # Errors
     /// The kernel does not answer.
-    pub fn has_rules(&mut self) -> Result<bool, NftError> {
-        Ok(self.observe()?.is_some())
+    pub fn has_earlier_rules(&mut self) -> Result<bool, NftError> {
+        let is_stamping = |table: Observed| stamp::is_stamping(&table);
+        Ok(self.is_guarded.is_none() && self.observe()?.is_some_and(is_stamping))
     }
 
+    /// A saved copy does not count.
     fn observe(&mut self) -> Result<Option<Observed>, NftError> {
         let (name, large) = (self.rules.table(), PolicyRules::large_sets());
         let observed = self
@@ -59,6 +89,27 @@ impl PolicyKeeper {
             .nft
             .observe_without(Family::Inet, &name, &large)?;
         Ok(observed.filter(|observed| !observed.is_copy()))
+    }
+
+    /// Leaves no rule of policies, not even one of an earlier router.
+    ///
+    /// # Errors
+    /// The kernel refuses.
+    pub fn withdraw(
+        &mut self,
+        Enforced {
+            is_guarded,
+            separated,
+            ..
+        }: Enforced,
+    ) -> Result<(), NftError> {
+        (self.state, self.is_guarded, self.separated) = (None, Some(is_guarded), separated);
+        // The filters go before their stamp.
+        if !is_guarded {
+            self.keep_filters()
+                .or_warn("cannot remove the bridge's filters");
+        }
+        self.installed.restore(&self.stamp_tables()).map(drop)
     }
 
     /// Enforces these verdicts. Open connections that they forbid end at their next packet.
@@ -95,6 +146,7 @@ impl PolicyKeeper {
             true => self.next(state.generation, state.reserved),
             false => (state.generation, state.reserved),
         };
+        self.is_guarded = rest.as_ref().map(|it| it.is_guarded).or(self.is_guarded);
         let mut rest = rest.filter(|rest| !rest.differs_only_in_verdicts(enforced));
         let only_peers = update.rest.is_none() && generation == state.generation && rest.is_none();
         let steps = self.rules.change_peers(&enforced.verdicts, &update);
@@ -131,19 +183,16 @@ impl PolicyKeeper {
 
     /// Installs the first rules of this run, if any are needed.
     fn install(&mut self, enforced: Enforced) -> Result<(), NftError> {
-        let observed = self.observe()?;
-        if observed.is_none()
-            && enforced.verdicts == Tables::default()
-            && enforced.audited.is_empty()
-        {
-            return self.installed.delete_copies(&self.rules.table()).map(drop);
-        }
         // Connections may have marks of an earlier router, and of rules that were deleted.
-        let last = observed.as_ref().and_then(PolicyRules::generation);
+        let last = self.observe()?.as_ref().and_then(PolicyRules::generation);
+        if last.is_none() && enforced.verdicts == Tables::default() && enforced.audited.is_empty() {
+            return self.withdraw(enforced);
+        }
         let last = last.unwrap_or(Generation(0));
         let (generation, reserved) = self.next(last, last.next(self.rules.marks));
         let tables = self.tables(&enforced, generation);
         self.installed.restore(&tables)?;
+        self.is_guarded = Some(enforced.is_guarded);
         self.state = Some(State {
             enforced,
             generation,
@@ -157,27 +206,17 @@ impl PolicyKeeper {
     /// # Errors
     /// The kernel lacks a feature for that. Then the rules drop more than the policies deny.
     pub fn check_complete(&mut self) -> Result<(), NftError> {
-        let missing = missing_features();
-        let before = mem::replace(&mut self.missing, missing);
         let enforced = self.state.as_ref().map(|state| &state.enforced);
         veth_filters::update(&self.rules.bridge, enforced.unwrap_or(&Enforced::default()));
-        let Some(state) = self
-            .state
-            .as_ref()
-            .filter(|state| isolates(&state.enforced))
-        else {
-            return Ok(());
-        };
-        if before != self.missing {
-            self.installed
-                .restore(&self.tables(&state.enforced, state.generation))?;
-        }
-        if self.missing.is_empty() {
-            return Ok(());
-        }
+        let is_isolating = enforced.is_some_and(isolates);
         // While a change fails, the upkeep repeats it instead of restoring the rules.
-        self.restore()?;
-        Err(NftError::Missing(Missing(self.missing.clone())))
+        if self.missing != missing_features() || is_isolating && !self.missing.is_empty() {
+            self.restore()?;
+        }
+        match is_isolating && !self.missing.is_empty() {
+            true => Err(NftError::Missing(Missing(self.missing.clone()))),
+            false => Ok(()),
+        }
     }
 
     fn tables(&self, enforced: &Enforced, generation: Generation) -> [Table; 2] {
@@ -185,7 +224,72 @@ impl PolicyKeeper {
         if isolates(enforced) {
             self.rules.close(&mut tables, &self.missing);
         }
+        self.stamped(tables, &enforced.separated)
+    }
+
+    /// The tables while no policy has applied.
+    fn stamp_tables(&self) -> [Table; 2] {
+        let empty = [Family::Inet, Family::Bridge].map(|family| Table {
+            family,
+            name: self.rules.table(),
+            counters: Vec::new(),
+            sets: Vec::new(),
+            chains: Vec::new(),
+        });
+        match self.is_guarded {
+            Some(true) => self.stamped(empty, &self.separated),
+            Some(false) | None => empty,
+        }
+    }
+
+    fn stamped(&self, mut tables: [Table; 2], separated: &[Separated]) -> [Table; 2] {
+        for table in &mut tables {
+            separate(table, separated);
+        }
+        let by_ip = !self.missing.contains(&Feature::BridgeNetfilter);
+        stamp::add_chains(&mut tables, (&self.rules.bridge, self.bridge_mac), by_ip);
         tables
+    }
+
+    /// Whether the stamp waits for the node's other rules. Pods may be closed meanwhile.
+    pub const fn lacks_stamp(&self) -> bool {
+        self.installed.lacks_stamp()
+    }
+
+    /// Whether frames should need the stamp. `None` if the filters have to stay as they are.
+    fn wants_filters(&self) -> Option<bool> {
+        let is_isolating = self.state.as_ref().is_some_and(|it| isolates(&it.enforced));
+        let is_wanted = (self.is_guarded? || is_isolating) && !lacks_bridge_tables();
+        (!is_wanted || !self.lacks_stamp()).then_some(is_wanted)
+    }
+
+    /// Whether the filters have to be added or removed.
+    pub fn has_other_filters(&self) -> bool {
+        !matches!(
+            (self.wants_filters(), &self.filters),
+            (None, _) | (Some(true), FilterState::On(_)) | (Some(false), FilterState::Off)
+        )
+    }
+
+    /// Adds the missing filters, or removes all. Returns whether some are left for later.
+    ///
+    /// # Errors
+    /// The kernel refuses.
+    pub fn keep_filters(&mut self) -> Result<bool, NetlinkError> {
+        if self.has_other_filters() {
+            self.filters = match self.wants_filters() {
+                Some(true) => FilterState::On(Filters::default()),
+                _ => {
+                    Netlink::open()?.waive_stamp(&self.rules.bridge)?;
+                    FilterState::Off
+                }
+            };
+        }
+        let FilterState::On(filters) = &mut self.filters else {
+            return Ok(false);
+        };
+        filters.keep(&self.rules.bridge)?;
+        Ok(filters.are_pending())
     }
 
     /// The next generation, and the reserved one after that.
@@ -212,14 +316,18 @@ impl PolicyKeeper {
     /// # Errors
     /// The kernel refuses.
     pub fn restore(&mut self) -> Result<bool, NftError> {
-        match &self.state {
-            Some(_) if self.installed.is_intact()? => Ok(false),
-            Some(state) => {
-                let tables = self.tables(&state.enforced, state.generation);
-                self.installed.restore(&tables)
-            }
-            None => self.installed.delete_copies(&self.rules.table()),
+        if self.is_guarded.is_none() {
+            return self.installed.delete_copies(&self.rules.table());
         }
+        let before = mem::replace(&mut self.missing, missing_features());
+        if before == self.missing && self.installed.is_intact()? {
+            return Ok(false);
+        }
+        let tables = match &self.state {
+            Some(state) => self.tables(&state.enforced, state.generation),
+            None => self.stamp_tables(),
+        };
+        self.installed.restore(&tables)
     }
 }
 

@@ -7,11 +7,14 @@ use std::path::{Path, PathBuf};
 use control::shortened;
 use policy::{
     ClusterPolicy, DomainName, Labels, ManifestError, NAMESPACE_NAME, Namespaces, NetworkPolicy,
-    Selector,
+    Selector, Tier,
 };
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::kube::annotations::{ADDRESSES, AUDIT, EGRESS, EGRESS_TO, SUBNET};
+
+/// The field of a saved manifest's `status` that has its file.
+const FILE: &str = "weft/file";
 /// Most problems of a manifest that are named.
 const SHOWN: usize = 5;
 
@@ -24,6 +27,10 @@ pub enum Kind {
     NetworkPolicy,
     /// `ClusterNetworkPolicy` of `policy.networking.k8s.io`.
     ClusterNetworkPolicy,
+    /// Its predecessor in the tier `Admin`.
+    AdminNetworkPolicy,
+    /// Its predecessor in the tier `Baseline`.
+    BaselineAdminNetworkPolicy,
 }
 
 /// Identifies a manifest.
@@ -62,10 +69,12 @@ enum Content {
 
 impl Kind {
     /// All kinds.
-    pub const ALL: [Self; 3] = [
+    pub const ALL: [Self; 5] = [
         Self::Namespace,
         Self::NetworkPolicy,
         Self::ClusterNetworkPolicy,
+        Self::AdminNetworkPolicy,
+        Self::BaselineAdminNetworkPolicy,
     ];
 
     /// As in a manifest.
@@ -74,6 +83,8 @@ impl Kind {
             Self::Namespace => "Namespace",
             Self::NetworkPolicy => "NetworkPolicy",
             Self::ClusterNetworkPolicy => "ClusterNetworkPolicy",
+            Self::AdminNetworkPolicy => "AdminNetworkPolicy",
+            Self::BaselineAdminNetworkPolicy => "BaselineAdminNetworkPolicy",
         }
     }
 }
@@ -100,7 +111,7 @@ impl Name {
         let kind = kind.ok_or_else(|| {
             format!(
                 "invalid kind {written:?} of {shown}, which does not apply: must be Namespace, \
-                 NetworkPolicy or ClusterNetworkPolicy"
+                 NetworkPolicy or ClusterNetworkPolicy, or one of its predecessors"
             )
         })?;
         let name = name.ok_or_else(|| {
@@ -111,7 +122,7 @@ impl Name {
         })?;
         let namespace = match kind {
             Kind::NetworkPolicy => namespace.unwrap_or_else(|| "default".to_owned()),
-            Kind::Namespace | Kind::ClusterNetworkPolicy => String::new(),
+            _ => String::new(),
         };
         Ok(Self {
             kind,
@@ -190,6 +201,9 @@ impl Manifests {
     /// manifest or the path is new.
     pub fn apply_file(&mut self, name: &Name, value: &Value, path: &Path) -> bool {
         let mut value = value.clone();
+        if let Some(fields) = value.as_object_mut() {
+            fields.remove("status");
+        }
         // It tells that the API server has accepted the object. Somebody may have changed it since.
         if let Some(Value::Object(metadata)) = value.get_mut("metadata") {
             metadata.remove("uid");
@@ -222,9 +236,34 @@ impl Manifests {
         all
     }
 
-    /// All manifests, as they were given.
-    pub fn values(&self) -> impl Iterator<Item = &Value> {
-        self.0.values().map(|manifest| &manifest.value)
+    /// All manifests as they were given. Those from a valid version of a file name it.
+    pub(super) fn saved(&self, is_valid: impl Fn(&Path) -> bool) -> Vec<Value> {
+        let saved = |manifest: &Manifest| {
+            let mut value = manifest.value.clone();
+            let file = manifest.file.as_deref().filter(|file| is_valid(file));
+            if let Some((file, fields)) = file.and_then(Path::to_str).zip(value.as_object_mut()) {
+                fields.insert("status".to_owned(), json!({ FILE: file }));
+            }
+            value
+        };
+        self.0.values().map(saved).collect()
+    }
+
+    /// Adds one of [`Self::saved`].
+    pub(super) fn restore(&mut self, mut value: Value) {
+        let Ok(name) = Name::of(&value) else {
+            return;
+        };
+        let status = value.as_object_mut().and_then(|all| all.remove("status"));
+        let file = status.and_then(|status| Some(status[FILE].as_str()?.into()));
+        let manifest = Manifest::read(&name, value);
+        self.0.insert(name, Manifest { file, ..manifest });
+    }
+
+    /// All manifests, each with its file if that is known.
+    pub(super) fn with_files(&self) -> impl Iterator<Item = (&Name, &Value, Option<&Path>)> {
+        let all = self.0.iter();
+        all.map(|(name, one)| (name, &one.value, one.file.as_deref()))
     }
 
     /// The policies and namespaces that do not apply as they are, each with the reason.
@@ -332,12 +371,6 @@ impl Manifests {
         })
     }
 
-    /// Whether an enforced policy limits the connections that pods open.
-    pub(super) fn has_egress(&self) -> bool {
-        let (mut own, mut cluster) = (self.network_policies(false), self.cluster_policies(false));
-        own.any(|policy| policy.egress.is_some()) || cluster.any(|policy| !policy.egress.is_empty())
-    }
-
     /// Whether some policies are only audited.
     pub fn has_audited(&self) -> bool {
         self.0.values().any(|manifest| manifest.is_audited)
@@ -361,7 +394,7 @@ impl Manifests {
                      each its own",
                     policy.priority
                 );
-                equal.push((format!("ClusterNetworkPolicy {}", policy.name), why));
+                equal.push((format!("{} {}", policy.kind, policy.name), why));
             } else {
                 first.insert(place, policy.name.clone());
             }
@@ -388,8 +421,12 @@ impl Manifest {
                 let problems = list(&problems).map(|problems| format!("{closes}: {problems}"));
                 (Content::Network(policy), problems)
             }
-            Kind::ClusterNetworkPolicy => {
-                let (policy, problems) = ClusterPolicy::read(&value);
+            kind => {
+                let (policy, problems) = match kind {
+                    Kind::ClusterNetworkPolicy => ClusterPolicy::read(&value),
+                    Kind::AdminNetworkPolicy => ClusterPolicy::read_admin(&value, Tier::Admin),
+                    _ => ClusterPolicy::read_admin(&value, Tier::Baseline),
+                };
                 let of_rule = |error: &ManifestError| error.field.contains("gress[");
                 let effect = match &policy.subject.namespaces {
                     Namespaces::Named(name) if name.is_empty() => "it applies to no pod",

@@ -344,7 +344,8 @@ fn name_remedy(name: &str, connection: &Connection, reason: &Reason<'_>) -> Opti
     let place = match reason {
         Reason::ClusterPolicy { policy, rule, .. } if policy.tier == Tier::Admin => {
             format!(
-                "egress of ClusterNetworkPolicy {}, before rule {}",
+                "egress of {} {}, before rule {}",
+                policy.kind,
                 policy.name,
                 rule + 1
             )

@@ -18,6 +18,8 @@
 //!
 //! `node` judges the connections to the node itself, and `recovery` those that conntrack has lost.
 //!
+//! `output` judges what the node sends for others: for IPVS and for Docker's proxy.
+//!
 //! `lookups` copies DNS answers to the router.
 //!
 //! A `bridge` table (`frames`) drops what connection tracking does not see.
@@ -25,8 +27,10 @@
 mod frames;
 mod lookups;
 mod node;
-mod recovery;
+mod output;
+pub(super) mod recovery;
 mod roles;
+pub(super) mod separation;
 mod sets;
 
 use std::collections::BTreeSet;
@@ -43,19 +47,19 @@ pub use self::lookups::{ANSWER_LEN, ANSWERS_SKIPPED, FOR_NODE, Watch};
 use self::recovery::{RECORD, RECOVER, RESET_UNKNOWN};
 use self::roles::{End, Roles};
 use crate::rules::{
-    ACK, ANSWERED, DENIED_EGRESS, DENIED_INGRESS, DENIED_STRAY, ICMPV6, IpFamily, NEIGHBOUR_ADVERT,
+    ANSWERED, DENIED_EGRESS, DENIED_INGRESS, DENIED_STRAY, ICMPV6, IpFamily, NEIGHBOUR_ADVERT,
     NEIGHBOUR_SOLICIT, PodInterface, SYN, Side, TCP, TableKind, accept, chain, drop_as, flags,
     goto, is, is_not, jump, load, lookup, rule,
 };
 
-/// The group of logged packets for [`PacketLog`](hostnet::nft::PacketLog).
-pub const LOG_GROUP: u16 = 6784;
 /// The texts of logged packets: they were denied, or belong to a pod with audited policies.
 pub const DENIED: &str = "denied";
 /// See [`DENIED`].
 pub const AUDITED: &str = "audited";
 /// The text of a logged segment whose connection is lost, and whose sender gets a reset.
 pub const RESET: &str = "reset";
+/// The text of a logged packet of Docker's proxy, which was denied.
+pub const PROXIED: &str = "proxied";
 /// Counts allowed packets whose connection cannot be recorded, because the set is full.
 pub const UNRECORDED: &str = "policy_unrecorded";
 /// Bytes of a packet that are logged: the IP header, and the ports.
@@ -74,11 +78,19 @@ pub struct Enforced {
     pub pods: Vec<PodInterface>,
     /// `None` if no pod's policies need DNS answers.
     pub watch: Option<Watch>,
+    /// Whether the pods have to be closed while rules are missing, even if no policy applies.
+    pub is_guarded: bool,
+    /// The ID of Docker's control group, if rules can recognise it.
+    pub docker_group: Option<u64>,
+    /// See [`reuse`](super::reuse).
+    pub separated: Vec<super::reuse::Separated>,
 }
 
 impl Enforced {
     pub(super) fn differs_only_in_verdicts(&self, other: &Self) -> bool {
         (&self.audited, &self.pods, &self.watch) == (&other.audited, &other.pods, &other.watch)
+            && (self.is_guarded, self.docker_group) == (other.is_guarded, other.docker_group)
+            && self.separated == other.separated
     }
 }
 
@@ -92,6 +104,9 @@ pub struct PolicyRules {
     pub marks: u32,
     /// weft's ranges during a migration. Packets from there reach old pods without the bridge.
     pub crossing: Vec<IpNet>,
+    /// The group of logged packets for [`PacketLog`](hostnet::nft::PacketLog). Each router of a
+    /// machine needs its own.
+    pub log_group: u16,
 }
 
 /// Identifies the state of the policies in connections' marks. Never 0, which all new connections
@@ -121,6 +136,8 @@ const HAIRPIN: &str = "hairpin";
 const PORTS: &str = "allowed_ports";
 const GENERATION: &str = "generation";
 const AUDIT: &str = "audited_pods";
+/// The addresses that containers have in other networks.
+const OTHERS: &str = "other_addresses";
 /// A map that has no elements.
 const EMPTY: &str = "empty";
 
@@ -235,7 +252,7 @@ impl PolicyRules {
             let mut denied = vec![
                 rule([is_lost, vec![jump(RESET_UNKNOWN)]].concat()),
                 rule([Expr::Count(direction.counter.to_owned())]),
-                log(DENIED),
+                self.log(DENIED),
                 rule([Expr::Verdict(Verdict::Drop)]),
             ];
             if self.marks != 0 {
@@ -244,13 +261,13 @@ impl PolicyRules {
             }
             chain(direction.denied, None, denied)
         };
-        let mut chains = recovery::chains();
+        let mut chains = self.recovery_chains();
         chains.extend([
             denied(&EGRESS),
             denied(&INGRESS),
             chain("strays", None, strays()),
             chain(SAVED_COPY, None, saved_copy()),
-            chain("audit", None, vec![log(AUDITED)]),
+            chain("audit", None, vec![self.log(AUDITED)]),
         ]);
         for family in IpFamily::ALL {
             chains.extend([EGRESS, INGRESS].map(|one| one.chain(family, Roles::Tracked)));
@@ -263,9 +280,10 @@ impl PolicyRules {
         chains.push(chain(
             "forward",
             Some(HookPoint::Forward),
-            self.forward(generation),
+            self.forward(enforced, generation),
         ));
         chains.extend(self.input_chains(enforced, generation));
+        chains.extend(self.output_chains(enforced));
         Table {
             family: Family::Inet,
             name: self.table(),
@@ -277,14 +295,14 @@ impl PolicyRules {
         }
     }
 
-    fn forward(&self, generation: Generation) -> Vec<Rule> {
+    fn forward(&self, enforced: &Enforced, generation: Generation) -> Vec<Rule> {
         let is_allowed = self.is_allowed(generation);
         let mut rules = is_allowed
             .as_deref()
             .map(recovery::accept_established)
             .unwrap_or_default();
         rules.extend(self.remembered(generation));
-        rules.extend(self.unrelated());
+        rules.extend(self.unrelated(enforced));
         rules.extend([
             if_saved_copy(),
             // An entry with an earlier generation's mark has the right roles.
@@ -297,20 +315,46 @@ impl PolicyRules {
         rules
     }
 
-    /// Accepts packets that neither come from weft's pods nor go to them.
-    fn unrelated(&self) -> Vec<Rule> {
+    /// Accepts packets that neither come from weft's pods nor go to them, in any of their networks.
+    fn unrelated(&self, enforced: &Enforced) -> Vec<Rule> {
         let sides = [Meta::InName, Meta::OutName];
         let elsewhere = sides.map(|side| [Expr::Meta(side), is_not(&padded(&self.bridge))]);
         let accepted = |source| rule([elsewhere.concat(), source, vec![accept()]].concat());
-        if self.crossing.is_empty() {
+        let has_others = enforced
+            .pods
+            .iter()
+            .any(|pod| !pod.other_addresses.is_empty());
+        if self.crossing.is_empty() && !has_others {
             return vec![accepted(Vec::new())];
         }
-        let source =
-            |family: IpFamily| match self.crossing.iter().find(|own| family.has(own.addr())) {
+        let ends = [Side::Source, Side::Destination];
+        let of_nobody = |family: IpFamily| {
+            let mut condition = match self.crossing.iter().find(|own| family.has(own.addr())) {
                 Some(range) => Side::Source.within(*range, is_not),
                 None => family.packets(),
             };
-        IpFamily::ALL.map(source).map(accepted).to_vec()
+            for side in ends.into_iter().filter(|_| has_others) {
+                condition.extend([family.load(side), lookup(&family.name(OTHERS), true)]);
+            }
+            condition
+        };
+        IpFamily::ALL.map(of_nobody).map(accepted).to_vec()
+    }
+
+    /// Logs packets of clients. Those of servers belong to connections that were allowed before.
+    fn log(&self, prefix: &str) -> Rule {
+        rule([is_original(), self.logged(prefix)].concat())
+    }
+
+    fn logged(&self, prefix: &str) -> Vec<Expr> {
+        vec![
+            Expr::Limit(LOG_LIMIT),
+            Expr::Log {
+                group: self.log_group,
+                len: LOGGED,
+                prefix: prefix.to_owned(),
+            },
+        ]
     }
 
     fn is_unmarked(&self) -> Vec<Expr> {
@@ -451,26 +495,11 @@ fn if_saved_copy() -> Rule {
     ])
 }
 
-/// Open connections go on, and pods with policies get no new ones. No connection gets a mark.
+/// Open connections go on, but no pod gets a new one: the copy may be older than its policies.
 fn saved_copy() -> Vec<Rule> {
-    let stray = vec![jump("strays")];
-    let is_no_syn = [tcp_flags(SYN | ACK), vec![is_not(&[SYN])]].concat();
-    let mut rules = vec![
-        rule([has_state(ANSWERED), vec![accept()]].concat()),
-        rule([has_state(NO_CONNECTION), stray.clone()].concat()),
-        rule([is_no_syn, stray].concat()),
-    ];
-    for family in IpFamily::ALL {
-        rules.extend([EGRESS, INGRESS].map(|direction| {
-            rule(
-                [
-                    direction.isolates(family, Roles::Tracked),
-                    drop_as(direction.counter),
-                ]
-                .concat(),
-            )
-        }));
-    }
+    let mut rules = vec![rule([has_state(ANSWERED), vec![accept()]].concat())];
+    rules.extend(pass_discovery());
+    rules.push(rule(drop_as(DENIED_STRAY)));
     rules
 }
 
@@ -508,22 +537,6 @@ fn find_side(family: IpFamily, roles: Roles, end: End, map: &str, to: Register) 
     vec![
         roles.address(family, end, ADDRESS),
         find(&family.name(map), ADDRESS, to),
-    ]
-}
-
-/// Logs packets of clients. Those of servers belong to connections that were allowed before.
-fn log(prefix: &str) -> Rule {
-    rule([is_original(), logged(prefix)].concat())
-}
-
-fn logged(prefix: &str) -> Vec<Expr> {
-    vec![
-        Expr::Limit(LOG_LIMIT),
-        Expr::Log {
-            group: LOG_GROUP,
-            len: LOGGED,
-            prefix: prefix.to_owned(),
-        },
     ]
 }
 

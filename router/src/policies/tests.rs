@@ -37,7 +37,7 @@ fn change<T>(policies: &Policies, change: impl FnOnce(&mut Snapshot) -> T) {
 }
 
 fn save(policies: &Policies) -> Vec<u8> {
-    let manifests = policies.manifests.values().cloned().collect();
+    let manifests = policies.saved();
     policies.inventory.snapshot().save(1, manifests)
 }
 

@@ -32,7 +32,7 @@ pub fn view(cluster: &Cluster) -> ClusterView {
         egress: policy.egress.is_some(),
     });
     let of_cluster = cluster.cluster_policies.iter().map(|policy| PolicyView {
-        name: format!("ClusterNetworkPolicy {}", policy.name),
+        name: format!("{} {}", policy.kind, policy.name),
         pods: count(&|pod| cluster.selects(&policy.subject, pod)),
         ingress: !policy.ingress.is_empty(),
         egress: !policy.egress.is_empty(),

@@ -1,7 +1,6 @@
 //! Watches what network policies depend on: the policies, the namespaces, and the pods of this
 //! node. No node watches all pods of the cluster.
 
-mod ignored;
 mod node_labels;
 
 use std::collections::BTreeSet;
@@ -36,12 +35,14 @@ const WATCH_SECS: u32 = 240;
 const PAUSES: [Duration; 2] = [Duration::from_millis(500), Duration::from_secs(5)];
 /// Interval at which the API server is asked again for a kind that it did not serve.
 const MISSING: Duration = Duration::from_secs(60);
+/// The API group of the policies for the whole cluster.
+const GROUP: &str = "policy.networking.k8s.io";
 /// The versions of ClusterNetworkPolicy, newest first.
 const CLUSTER_VERSIONS: [&str; 2] = ["v1beta1", "v1alpha2"];
 /// The kind of what is watched besides manifests.
 const POD: &str = "Pod";
 /// Number of watches that enforcement waits for.
-const WATCHES: usize = 4;
+const WATCHES: usize = 6;
 
 /// Follows the cluster's policies. Never returns.
 pub async fn follow_policies(
@@ -65,14 +66,10 @@ pub async fn follow_policies(
     tokio::join!(
         follower.manifests(Kind::Namespace, "", &["v1"]),
         follower.manifests(Kind::NetworkPolicy, "networking.k8s.io", &["v1"]),
-        follower.manifests(
-            Kind::ClusterNetworkPolicy,
-            "policy.networking.k8s.io",
-            &CLUSTER_VERSIONS
-        ),
+        follower.manifests(Kind::ClusterNetworkPolicy, GROUP, &CLUSTER_VERSIONS),
+        follower.manifests(Kind::AdminNetworkPolicy, GROUP, &["v1alpha1"]),
+        follower.manifests(Kind::BaselineAdminNetworkPolicy, GROUP, &["v1alpha1"]),
         follower.pods(node),
-        follower.ignored(ignored::ADMIN),
-        follower.ignored(ignored::BASELINE),
     );
 }
 
@@ -94,12 +91,7 @@ impl Follower<'_> {
         loop {
             for version in versions {
                 let of = GroupVersionKind::gvk(group, version, kind.as_str());
-                let plural = match kind {
-                    Kind::Namespace => "namespaces",
-                    Kind::NetworkPolicy => "networkpolicies",
-                    Kind::ClusterNetworkPolicy => "clusternetworkpolicies",
-                };
-                let resource = ApiResource::from_gvk_with_plural(&of, plural);
+                let resource = ApiResource::from_gvk(&of);
                 let api: Api<DynamicObject> = Api::all_with(self.client.clone(), &resource);
                 let stream = self.watch(kind.as_str(), api, watcher::Config::default());
                 let stream = stream.inspect(|event| {
@@ -140,7 +132,7 @@ impl Follower<'_> {
                     self.has_listed(is_listed);
                 }
                 Ok(Event::Apply(object)) => {
-                    if kind == Kind::ClusterNetworkPolicy {
+                    if ![Kind::Namespace, Kind::NetworkPolicy].contains(&kind) {
                         self.await_node_labels(&manifest(kind, &object)).await;
                     }
                     self.apply(kind, &object);
@@ -230,7 +222,7 @@ impl Follower<'_> {
     /// Once all objects are listed, the policies can be enforced.
     fn has_listed(&self, is_listed: &mut bool) {
         if !std::mem::replace(is_listed, true) && self.listed.fetch_add(1, Relaxed) + 1 == WATCHES {
-            self.enforcement.advance(Progress::Meeting);
+            self.enforcement.advance(Progress::Current);
         }
     }
 }

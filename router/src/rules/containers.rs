@@ -10,6 +10,7 @@ use hostnet::nft::{Base, Expr, Family, HookPoint, Meta, Operator, Rule, Table, T
 use ipnet::IpNet;
 
 use super::Side::{Destination, Source};
+use super::stamp::mark;
 use super::{
     ANSWERED, DST_NAT, DockerShare, IpFamily, LOOPBACK, PodInterface, RTN_LOCAL, RuleSettings,
     SECOND, TableKind, UNPUBLISHED, accept, chain, constant, drop_as, filter, flags, is, is_ipv4,
@@ -33,6 +34,8 @@ pub struct ContainerRules {
     pub docker: DockerShare,
     /// Whether any node has containers of Docker or Podman.
     pub is_used: bool,
+    /// Whether Docker's containers are closed until the router has admitted them.
+    pub is_gated: bool,
 }
 
 impl RuleSettings {
@@ -110,12 +113,7 @@ impl RuleSettings {
 
     /// Gives the bit [`HAIRPIN_MARK`] this value in the packets of pods.
     fn mark_pods(&self, value: u32) -> Vec<Rule> {
-        let [kept, set] = [!HAIRPIN_MARK, value].map(|bits| bits.to_ne_bytes().to_vec());
-        let mark = [
-            Expr::Meta(Meta::Mark),
-            Expr::MaskAndFlip(kept, set),
-            Expr::SetMeta(Meta::Mark),
-        ];
+        let mark = mark(!HAIRPIN_MARK, value);
         let of_range = self.ranges.networks().map(|range| Source.within(range, is));
         let sources = of_range.chain([self.of_bridge()]);
         sources

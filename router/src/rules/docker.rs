@@ -3,15 +3,18 @@
 //!
 //! A container that the router has admitted may also use its own address, and add fixed ones, as
 //! keepalived does.
+//!
+//! Where policies may apply, the *gate* closes a container until it is admitted. It also drops ARP,
+//! so the container keeps its first packets.
 
-use hostnet::nft::{Base, Expr, Family, Field, HookPoint, Meta, Rule, Table, padded};
+use hostnet::nft::{Base, Expr, Family, Field, HookPoint, Meta, Table, hash, padded};
 use ipnet::IpNet;
 
 use super::guard::{of_interface, router_advertisements};
 use super::{
-    ACK, NO_GATEWAY, PodInterface, ROUTER_ADVERTISEMENT, RuleSettings, SPOOFED_ADDRESS, TCP,
-    TableKind, accept, chain, drop_as, filter, is, is_ipv4, is_ipv6, is_not, jump, lookup, octets,
-    rule, set, transport_bits, within,
+    ContainerRules, NOT_ADMITTED, PodInterface, ROUTER_ADVERTISEMENT, RuleSettings,
+    SPOOFED_ADDRESS, TableKind, accept, chain, drop_as, filter, is, is_ipv4, is_ipv6, is_not, jump,
+    lookup, octets, rule, set, within,
 };
 
 /// Docker calls its ports `veth` and seven hexadecimal digits. Other programs have other lengths.
@@ -22,6 +25,8 @@ const OF_DOCKER: &str = "of_docker";
 /// The ports of admitted containers, and those with their addresses.
 const ADMITTED: &str = "admitted";
 const ADDRESSES: &str = "addresses";
+/// Deepest control group of Docker. Older kernels count from the machine's root, also in a container.
+const LEVELS: u32 = 8;
 
 /// Docker's share of the range.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -54,14 +59,69 @@ pub fn is_docker_port(name: &str) -> bool {
     name.len() == DOCKER_LENGTH && name.as_bytes().starts_with(DOCKER_PREFIX)
 }
 
+/// Conditions of which one matches the packets of programs in the control group with this ID.
+pub fn in_control_group(id: u64) -> impl Iterator<Item = Vec<Expr>> {
+    let id = hash(&id.to_ne_bytes()).to_ne_bytes();
+    (1..=LEVELS).map(move |level| vec![Expr::ControlGroup(level), Expr::Hash(8), is(&id)])
+}
+
+/// Matches frames with one of Docker's ports on this side. Digits and small letters have the bit of
+/// the space, and the name ends after them. `nft` lists mask and value as texts, so they cannot have
+/// zeros in between.
+fn docker_port(side: Meta) -> Vec<Expr> {
+    let spaces = " ".repeat(DOCKER_LENGTH);
+    vec![
+        Expr::Meta(side),
+        is(DOCKER_PREFIX),
+        Expr::Meta(side),
+        Expr::Mask(padded(&format!("{spaces}~"))),
+        is(&padded(&spaces)),
+    ]
+}
+
+/// The protocols of frames with an address of IPv4, each with the offset of the sender's.
+fn senders() -> [(Vec<Expr>, u32); 2] {
+    let is_arp = vec![Expr::Meta(Meta::Protocol), is(&[0x08, 0x06])];
+    [(is_arp, 14), (is_ipv4(), 12)]
+}
+
+/// A table with only the gate, which has admitted nobody. The rules cannot tell the bridge of a port.
+/// But Docker has no other network in the range.
+pub fn docker_gate(bridge: &str, range: IpNet) -> Table {
+    let closed = |side, (protocol, offset)| {
+        let is_new = vec![Expr::Meta(side), lookup(ADMITTED, true)];
+        let is_own = within(offset, range, is);
+        let parts = [docker_port(side), is_new, protocol, is_own];
+        rule([parts.concat(), drop_as(NOT_ADMITTED)].concat())
+    };
+    let sent = senders().map(|sender| closed(Meta::InName, sender));
+    let received = closed(Meta::OutName, (is_ipv4(), 16));
+    Table {
+        family: Family::Bridge,
+        name: TableKind::Containers.name(bridge),
+        counters: vec![NOT_ADMITTED.to_owned()],
+        sets: vec![set(ADMITTED, &[Field::Interface], [].into())],
+        chains: vec![
+            chain("gate_in", filter(HookPoint::PreRouting, -352), sent.into()),
+            chain(
+                "gate_out",
+                filter(HookPoint::PostRouting, 0),
+                vec![received],
+            ),
+        ],
+    }
+}
+
 impl RuleSettings {
-    /// `is_strict`: see [`EgressRules`](super::egress::EgressRules).
     pub(super) fn docker_guard<'a>(
         &self,
-        share: DockerShare,
+        containers: ContainerRules,
         pods: impl Iterator<Item = &'a PodInterface>,
-        is_strict: bool,
     ) -> Table {
+        let (share, mut table) = (
+            containers.docker,
+            docker_gate(&self.bridge, self.ranges.ring()),
+        );
         let mut ports = set(ADMITTED, &[Field::Interface], [].into());
         let mut addresses = set(ADDRESSES, &[Field::Interface, Field::Ipv4], [].into());
         for pod in pods.filter(|pod| is_docker_port(&pod.veth) && share.addresses().is_some()) {
@@ -71,25 +131,9 @@ impl RuleSettings {
             addresses.elements.extend(keys);
             ports.elements.insert(port.into());
         }
-        // Digits and small letters have the bit of the space, and the name ends after them. `nft`
-        // lists mask and value as texts, so they cannot have zeros in between.
-        let spaces = " ".repeat(DOCKER_LENGTH);
-        let of_docker = [
-            Expr::Meta(Meta::InName),
-            is(DOCKER_PREFIX),
-            Expr::Meta(Meta::InName),
-            Expr::Mask(padded(&format!("{spaces}~"))),
-            is(&padded(&spaces)),
-            jump(OF_DOCKER),
-        ];
-        // The rules cannot tell the bridge of a port. But Docker has no other network in the range.
-        let is_arp = vec![Expr::Meta(Meta::Protocol), is(&[0x08, 0x06])];
-        let mut of_ipv4 = if is_strict {
-            self.awaiting_exit()
-        } else {
-            Vec::new()
-        };
-        for (protocol, offset) in [(is_arp, 14), (is_ipv4(), 12)] {
+        let of_docker = [docker_port(Meta::InName), vec![jump(OF_DOCKER)]].concat();
+        let mut of_ipv4 = Vec::new();
+        for (protocol, offset) in senders() {
             let others = share.addresses().map(|own| within(offset, own, is_not));
             let in_range = within(offset, self.ranges.ring(), is);
             let foreign = [protocol, in_range, others.unwrap_or_default()].concat();
@@ -130,39 +174,13 @@ impl RuleSettings {
                 advertises.collect(),
             ),
         ];
-        Table {
-            family: Family::Bridge,
-            name: TableKind::Containers.name(&self.bridge),
-            counters: [SPOOFED_ADDRESS, ROUTER_ADVERTISEMENT]
-                .into_iter()
-                .chain(is_strict.then_some(NO_GATEWAY))
-                .map(str::to_owned)
-                .collect(),
-            sets: vec![ports, addresses],
-            chains: if share == DockerShare::NoNetwork {
-                Vec::new()
-            } else {
-                chains
-            },
+        table.chains.retain(|_| containers.is_gated);
+        if share != DockerShare::NoNetwork {
+            table.chains.extend(chains);
         }
-    }
-
-    /// A new container may have the address of one that has ended, but another gateway. So it opens no
-    /// connection to the outside until it is admitted.
-    fn awaiting_exit(&self) -> Vec<Rule> {
-        let range = self.ranges.ring();
-        let is_new = vec![Expr::Meta(Meta::InName), lookup(ADMITTED, true)];
-        let leaves = [
-            is_ipv4(),
-            within(12, range, is),
-            within(16, range, is_not),
-            is_new,
-        ]
-        .concat();
-        let is_not_tcp = vec![Expr::Meta(Meta::L4Proto), is_not(&[TCP])];
-        // Only TCP gets to this rule.
-        let opens = transport_bits(12, [0, ACK, 0, 0], is);
-        let dropped = |kind| rule([leaves.clone(), kind, drop_as(NO_GATEWAY)].concat());
-        [is_not_tcp, opens].map(dropped).into()
+        let counters = [SPOOFED_ADDRESS, ROUTER_ADVERTISEMENT];
+        table.counters.extend(counters.map(str::to_owned));
+        table.sets = vec![ports, addresses];
+        table
     }
 }

@@ -29,6 +29,8 @@ pub const CLOSED_NETWORK: &str = "closed_network";
 pub const UNPUBLISHED: &str = "port_not_published";
 /// See [`SPOOFED_MAC`].
 pub const NO_GATEWAY: &str = "egress_no_gateway";
+/// See [`SPOOFED_MAC`].
+pub const NOT_ADMITTED: &str = "pod_not_known";
 /// Counters of packets that policies have dropped, as in the metrics.
 pub const DENIED_EGRESS: &str = "policy_egress";
 /// See [`DENIED_EGRESS`].
@@ -131,6 +133,12 @@ const RULES: &[(&str, &str, &str)] = &[
         "Packet without an egress gateway",
         "A packet needs an egress gateway, and has none. New pods cause a few. Run `weft status \
          egress`.",
+    ),
+    (
+        NOT_ADMITTED,
+        "Pod that policies do not know yet",
+        "A new container waits for its router, or a reused address for the router of another \
+        node. New containers cause a few.",
     ),
     (
         DENIED_EGRESS,

@@ -5,8 +5,11 @@
 //! - Answers to such a packet get its mark too. firewalld looks up the route back with it, and would
 //!   otherwise drop an outside source on the bridge.
 //! - The mark selects a routing table (`host::marked_routes`), or the source NAT.
-//! - The last chain drops a marked packet that would leave in any other way. So a missing route or
-//!   an outdated conntrack entry stops traffic, and reveals no other address.
+//! - The guard drops a marked packet that would leave in any other way. So a missing route or an
+//!   outdated conntrack entry stops traffic, and reveals no other address.
+//! - Other programs may overwrite the mark. So the guard and the source NAT each set it again first.
+//!   They also see what never passed the first hook: packets of IPVS, and of a container's other
+//!   networks.
 //!
 //! The chains are in the table that masquerades. So the kernel never has one without the other, and
 //! an earlier release removes them.
@@ -15,16 +18,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use hostnet::nft::{Base, Expr, HookPoint, Meta, Rule, Table, Tracked, Verdict};
+use hostnet::nft::{Base, Expr, HookPoint, Meta, Register, Rule, Table, Tracked, Verdict};
 use ipnet::IpNet;
 
 use super::Side::{Destination, Source};
 use super::peer_routes::{is_in, set_of};
 use super::sources::{kept, pair};
+use super::stamp;
 use super::{
-    DST_NAT, FIRST_NAT, ICMP, ICMPV6, IpFamily, NO_GATEWAY, PeerRoutes, RTN_LOCAL, RuleSettings,
-    accept, address_set, chain, constant, drop_as, filter, flags, is, is_not, is_reply, load, nat,
-    octets, rule,
+    DST_NAT, FIRST_NAT, ICMP, ICMPV6, IpFamily, NO_GATEWAY, PeerRoutes, PodInterface, RTN_LOCAL,
+    RuleSettings, accept, address_set, chain, constant, drop_as, filter, flags, is, is_not,
+    is_reply, jump, load, nat, octets, rule,
 };
 
 /// The mark of a gateway's answers to pods. They take the bridge, because a direct route would
@@ -36,11 +40,15 @@ const CLOSED: u8 = 3;
 /// The lowest mark of a gateway or an egress address.
 pub const FIRST_EXIT: u8 = 4;
 
-/// After the destination NAT, and before conntrack confirms a new entry.
+/// While packets have the addresses of their real ends.
 const AFTER_DSTNAT: i32 = -90;
-const BEFORE_CONFIRM: i32 = i32::MAX - 1;
-/// `IPS_SRC_NAT`.
+const BEFORE_SRCNAT: i32 = 99;
+/// `IPS_CONFIRMED` and `IPS_SRC_NAT`.
+const CONFIRMED: u32 = 1 << 3;
 const SRC_NAT: u32 = 1 << 4;
+/// The chain that sets the marks.
+const EXITS: &str = "egress_exits";
+const RETURN: Expr = Expr::Verdict(Verdict::Return);
 /// The sets of [`EgressRules::nodes`] and [`EgressRules::over_overlay`].
 const NODES: &str = "egress_nodes";
 const OVER_OVERLAY: &str = "overlay_nodes";
@@ -147,6 +155,31 @@ impl EgressRules {
         (!self.nodes.contains(&server)).then_some(steered.exit)
     }
 
+    /// Closes the ways out that pods with a gateway have through Docker's other networks.
+    fn other_networks<'a>(&self, pods: impl Iterator<Item = &'a PodInterface>) -> Vec<Rule> {
+        let mut rules = Vec::new();
+        for pod in pods.filter(|pod| !pod.other_addresses.is_empty()) {
+            let is_own = |one: &Steered| pod.addresses.iter().any(|own| one.pods.contains(own));
+            let steered = self.steered.iter().enumerate();
+            for (number, one) in steered.filter(|(_, one)| is_own(one)) {
+                for other in &pod.other_addresses {
+                    let mut condition = vec![
+                        Source.within(other.addr().into(), is),
+                        Destination.within(*other, is_not),
+                    ];
+                    let [_, to] = set_names(number);
+                    match (one.destinations.is_empty(), one.family.has(other.addr())) {
+                        (true, _) => {}
+                        (false, true) => condition.push(is_in(one.family, Destination, &to)),
+                        (false, false) => continue,
+                    }
+                    rules.push(self.marking(&condition, CLOSED));
+                }
+            }
+        }
+        rules
+    }
+
     /// Compares the packet's mark with one of these, by `is` or `is_not`. Unmarked packets have 0.
     fn has(&self, mark: u8, compare: fn(&[u8]) -> Expr) -> Vec<Expr> {
         vec![
@@ -158,21 +191,19 @@ impl EgressRules {
 
     /// Marks the packets that match, and keeps the other bits.
     fn marking(&self, condition: &[Vec<Expr>], mark: u8) -> Rule {
-        let [others, value] =
-            [!self.marks, mark_value(self.marks, mark)].map(|bits| bits.to_ne_bytes().to_vec());
-        let set = vec![
-            Expr::Meta(Meta::Mark),
-            Expr::MaskAndFlip(others, value),
-            Expr::SetMeta(Meta::Mark),
-            accept(),
-        ];
-        rule([condition.concat(), set].concat())
+        let set = stamp::mark(!self.marks, mark_value(self.marks, mark));
+        passed(&[condition.concat(), set])
     }
 }
 
 impl RuleSettings {
     /// Adds the chains, if any packet needs them.
-    pub(super) fn steer(&self, table: &mut Table, routes: &PeerRoutes) {
+    pub(super) fn steer<'a>(
+        &self,
+        table: &mut Table,
+        pods: impl Iterator<Item = &'a PodInterface>,
+        routes: &PeerRoutes,
+    ) {
         let egress = &routes.egress;
         if egress.is_empty() {
             return;
@@ -189,26 +220,30 @@ impl RuleSettings {
             table.sets.push(set_of(one.family, &to, &one.destinations));
         }
         table.counters.push(NO_GATEWAY.to_owned());
+        let exits = [
+            self.to_pods(routes),
+            self.unsteered(routes),
+            egress.other_networks(pods),
+            self.exits(egress),
+        ];
+        let marking =
+            |name, hook, rules| chain(name, hook, [vec![rule([jump(EXITS)])], rules].concat());
         table.chains.extend([
-            chain(
+            chain(EXITS, None, exits.concat()),
+            marking(
                 "egress_marks",
                 filter(HookPoint::PreRouting, AFTER_DSTNAT),
-                [
-                    self.to_pods(routes),
-                    self.unsteered(routes),
-                    self.exits(egress),
-                ]
-                .concat(),
+                Vec::new(),
             ),
-            chain(
+            marking(
+                "egress_exit_guard",
+                filter(HookPoint::PostRouting, BEFORE_SRCNAT),
+                self.egress_guard(egress),
+            ),
+            marking(
                 "egress_sources",
                 nat(HookPoint::PostRouting, FIRST_NAT + 1),
                 self.egress_sources(egress),
-            ),
-            chain(
-                "egress_guard",
-                filter(HookPoint::PostRouting, BEFORE_CONFIRM),
-                self.egress_guard(egress),
             ),
         ]);
     }
@@ -218,7 +253,7 @@ impl RuleSettings {
         let (egress, mut rules) = (&routes.egress, Vec::new());
         for range in self.ranges.networks() {
             let (family, to_pod) = (IpFamily::from(range), Destination.within(range, is));
-            rules.push(accepted(&[to_pod.clone(), Source.within(range, is)]));
+            rules.push(passed(&[to_pod.clone(), Source.within(range, is)]));
             if !routes.networks.is_empty() && !own_addresses(&egress.steered).is_empty() {
                 let answer = [self.not_of_bridge(), to_pod.clone(), is_reply()];
                 rules.push(egress.marking(&answer, TO_PODS));
@@ -245,20 +280,20 @@ impl RuleSettings {
         ];
         let inside = self.ranges.networks().chain(routes.old_ranges.clone());
         let inside = inside.chain(multicast);
-        let mut passed = vec![self.not_of_bridge()];
-        passed.extend(inside.map(|network| Destination.within(network, is)));
-        passed.extend(self.answers());
-        passed.push(vec![Expr::DestinationType, is(&RTN_LOCAL.to_ne_bytes())]);
-        rules.extend(passed.into_iter().map(|condition| accepted(&[condition])));
+        let mut kinds = Vec::from_iter(inside.map(|network| Destination.within(network, is)));
+        kinds.extend(self.answers());
+        kinds.push(vec![Expr::DestinationType, is(&RTN_LOCAL.to_ne_bytes())]);
+        rules.extend(kinds.into_iter().map(|condition| passed(&[condition])));
         for range in self.ranges.networks() {
             let family = IpFamily::from(range);
             // A connection that began on the underlay stays there. A packet that conntrack calls
             // invalid has no status, and takes the overlay.
             let is_masqueraded = flags(Tracked::Status, SRC_NAT, is_not).to_vec();
             let to_node = is_in(family, Destination, OVER_OVERLAY);
-            rules.push(accepted(&[to_node.clone(), is_masqueraded]));
-            rules.push(egress.marking(&[to_node, Source.within(range, is)], TO_NODES));
-            rules.push(accepted(&[is_in(family, Destination, NODES)]));
+            rules.push(passed(&[to_node.clone(), is_masqueraded]));
+            let of_pod = [self.of_bridge(), to_node, Source.within(range, is)];
+            rules.push(egress.marking(&of_pod, TO_NODES));
+            rules.push(passed(&[is_in(family, Destination, NODES)]));
         }
         rules
     }
@@ -300,7 +335,8 @@ impl RuleSettings {
         let unknown = self.ranges.networks().filter(|_| egress.is_strict);
         let unknown = unknown.map(|range| {
             let is_no_local_pod = pair(range.into(), [Source; 2], true);
-            egress.marking(&[Source.within(range, is), is_no_local_pod], CLOSED)
+            let unknown = [self.of_bridge(), Source.within(range, is), is_no_local_pod];
+            egress.marking(&unknown, CLOSED)
         });
         steered.chain(unknown).collect()
     }
@@ -323,15 +359,13 @@ impl RuleSettings {
                     constant(&octets(address)),
                     Expr::TranslateSourceAndPort(family.field()),
                 ];
-                rule(
-                    [
-                        egress.has(mark, is),
-                        self.of_bridge(),
-                        family.packets(),
-                        translate,
-                    ]
-                    .concat(),
-                )
+                let of_pod = self
+                    .ranges
+                    .networks()
+                    .find(|range| family.has(range.addr()));
+                let of_pod =
+                    of_pod.map_or_else(|| family.packets(), |range| Source.within(range, is));
+                rule([egress.has(mark, is), of_pod, translate].concat())
             });
         over_overlay.chain(own).collect()
     }
@@ -351,13 +385,26 @@ impl RuleSettings {
         for (mark, address) in own_addresses(&egress.steered) {
             // A frame that is flooded to another gateway would leave an entry without NAT here.
             rules.push(dropped(&[egress.has(mark, is), self.out_by_bridge()]));
-            let is_translated = Source.within(address.into(), is);
-            rules.push(accepted(&[egress.has(mark, is), is_translated]));
+            // The source NAT of a new connection follows.
+            let is_new = flags(Tracked::Status, CONFIRMED, is).to_vec();
+            for kind in [is_new, answered_at(address.into(), is)] {
+                rules.push(accepted(&[egress.has(mark, is), kind]));
+            }
         }
-        rules.push(accepted(&[self.not_of_bridge()]));
         for range in self.ranges.networks() {
-            rules.push(accepted(&[self.out_by_bridge(), Source.within(range, is)]));
+            let of_pod = Source.within(range, is);
+            // Its entry would give it the address of an earlier exit.
+            let is_outdated = flags(Tracked::Status, SRC_NAT, is_not).to_vec();
+            let is_outdated = [of_pod.clone(), is_outdated, answered_at(range, is_not)];
+            rules.push(rule([is_outdated.concat(), drop_as(NO_GATEWAY)].concat()));
+            rules.push(accepted(&[self.out_by_bridge(), of_pod.clone()]));
+            rules.push(rule([of_pod, drop_as(NO_GATEWAY)].concat()));
         }
+        // Answers, and what other programs have marked.
+        rules.push(accepted(&[
+            self.not_of_bridge(),
+            egress.has(CLOSED, is_not),
+        ]));
         rules.push(rule(drop_as(NO_GATEWAY)));
         rules
     }
@@ -370,6 +417,23 @@ impl RuleSettings {
 /// The sets with the pods and the destinations of an entry in [`EgressRules::steered`].
 fn set_names(number: usize) -> [String; 2] {
     ["pods", "to"].map(|part| format!("egress_{number}_{part}"))
+}
+
+/// Compares the source that a connection has after its NAT with a network.
+fn answered_at(network: IpNet, compare: fn(&[u8]) -> Expr) -> Vec<Expr> {
+    let (family, to) = (IpFamily::from(network), Register::FIRST);
+    let key = Tracked::Answered(family.field());
+    let address = vec![
+        Expr::Tracked { key, to },
+        Expr::Mask(octets(network.netmask())),
+        compare(&octets(network.network())),
+    ];
+    [family.packets(), address].concat()
+}
+
+/// Ends [`EXITS`].
+fn passed(condition: &[Vec<Expr>]) -> Rule {
+    rule([condition.concat(), vec![RETURN]].concat())
 }
 
 fn accepted(condition: &[Vec<Expr>]) -> Rule {

@@ -49,6 +49,9 @@ const FROM_OUTSIDE: &str = "from_outside";
 const THROUGH: &str = "through";
 /// The chain for datagrams to the port of VXLAN.
 const UNTRACKED: &str = "untracked";
+/// The chain for packets that leave. weft 0.4 clears the stamp in its chain `leaving`. After a
+/// rollback that chain is new, and so it runs before the one that stamps.
+pub(super) const LAST_CHAIN: &str = "last";
 /// Offset of the VNI from the UDP header.
 const VNI_OFFSET: u32 = 12;
 
@@ -122,7 +125,7 @@ impl RuleSettings {
                 nat(HookPoint::PostRouting, LAST_NAT),
                 self.translated(),
             ),
-            chain("leaving", filter(HookPoint::PostRouting, LAST), leaving),
+            chain(LAST_CHAIN, filter(HookPoint::PostRouting, LAST), leaving),
         ]);
         Table {
             family: Family::Inet,

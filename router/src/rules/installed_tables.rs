@@ -12,6 +12,7 @@ use hostnet::kernel::{Feature, Missing};
 use hostnet::nft::{Elements, Family, Nft, NftError, Observed, Set, Step, Table, TableRef, plan};
 
 use super::fallback::Fallback;
+use super::stamp;
 
 /// How often a missing feature is probed, because the operator may install its module.
 pub const PROBE_INTERVAL: Duration = Duration::from_secs(15);
@@ -67,6 +68,10 @@ pub struct InstalledTables {
     fallback: Fallback,
     /// When its features were last probed.
     probed: Instant,
+    /// The bridge, if the tables may have a [stamp].
+    bridge: Option<String>,
+    /// Whether the stamp's chains were left empty.
+    lacks_stamp: bool,
 }
 
 impl InstalledTables {
@@ -84,7 +89,45 @@ impl InstalledTables {
             counted: BTreeMap::new(),
             fallback: Fallback::default(),
             probed: Instant::now(),
+            bridge: None,
+            lacks_stamp: false,
         })
+    }
+
+    /// Lets the tables stamp the frames of this bridge.
+    #[must_use]
+    pub fn with_stamp(self, bridge: String) -> Self {
+        let bridge = Some(bridge);
+        Self { bridge, ..self }
+    }
+
+    /// Whether the stamp waits for the node's other rules.
+    pub const fn lacks_stamp(&self) -> bool {
+        self.lacks_stamp
+    }
+
+    /// A new table does not stamp yet. If it still exists after the other rules were seen, no flush
+    /// has come in between.
+    fn stamping<'a>(
+        &mut self,
+        table: &'a Table,
+        has: Option<&Observed>,
+    ) -> Result<Cow<'a, Table>, NftError> {
+        let mut table = Cow::Borrowed(table);
+        if !stamp::has_chains(&table) || has.is_some_and(stamp::is_stamping) {
+            return Ok(table);
+        }
+        let exists = has.is_some_and(|has| !has.is_copy() && !has.chains.is_empty());
+        if !exists || !self.has_other_rules()? {
+            stamp::suspend(table.to_mut());
+            self.lacks_stamp = true;
+        }
+        Ok(table)
+    }
+
+    fn has_other_rules(&mut self) -> Result<bool, NftError> {
+        let bridge = self.bridge.as_deref();
+        bridge.map_or(Ok(true), |own| stamp::has_other_rules(&mut self.nft, own))
     }
 
     /// Names the sets whose elements the caller changes itself, see [`Self::try_change`].
@@ -99,6 +142,9 @@ impl InstalledTables {
     /// The kernel does not answer.
     pub fn is_intact(&mut self) -> Result<bool, NftError> {
         self.update_fallback()?;
+        if self.lacks_stamp && self.has_other_rules()? {
+            return Ok(false);
+        }
         if self.checked == Some(self.nft.generation()?) {
             return Ok(true);
         }
@@ -128,6 +174,14 @@ impl InstalledTables {
     /// # Errors
     /// The kernel refuses. Then its rules are unchanged.
     pub fn restore(&mut self, tables: &[Table]) -> Result<bool, NftError> {
+        let is_changed = self.restore_once(tables)?;
+        if self.lacks_stamp && self.has_other_rules()? {
+            self.restore_once(tables)?;
+        }
+        Ok(is_changed)
+    }
+
+    fn restore_once(&mut self, tables: &[Table]) -> Result<bool, NftError> {
         loop {
             self.update_fallback()?;
             match self.restore_adapted(&self.adapted(tables)) {
@@ -172,9 +226,11 @@ impl InstalledTables {
         let generation = self.nft.generation()?;
         let mut steps = Vec::new();
         let mut lost = BTreeMap::new();
-        let mut is_changed = false;
+        let (mut is_changed, mut installed) = (false, Vec::new());
+        self.lacks_stamp = false;
         for table in tables {
             let observed = self.nft.observe(table.family, &table.name)?;
+            let table = &**installed.push_mut(self.stamping(table, observed.as_ref())?);
             let of_table = plan(observed.as_ref(), table);
             if !of_table.is_empty()
                 && let Some(mut seen) = self.last_seen.get(&table.reference()).cloned()
@@ -195,7 +251,7 @@ impl InstalledTables {
         for (name, counted) in lost {
             *self.counted.entry(name).or_default() += counted.packets;
         }
-        self.remember(tables);
+        self.remember(installed.iter().map(Cow::as_ref));
         let large = tables
             .iter()
             .flat_map(|table| &table.sets)
@@ -215,12 +271,19 @@ impl InstalledTables {
         let (mut steps, mut changed) = (of_large, Vec::new());
         let tables = self.adapted(tables);
         for table in tables.iter() {
-            let of_table = plan(self.last_seen.get(&table.reference()), table);
+            let seen = self.last_seen.get(&table.reference());
+            let mut table = Cow::Borrowed(table);
+            // Only a restore may begin to stamp.
+            if stamp::has_chains(&table) && !seen.is_some_and(stamp::is_stamping) {
+                stamp::suspend(table.to_mut());
+                self.lacks_stamp = true;
+            }
+            let of_table = plan(seen, &table);
             changed.extend((!of_table.is_empty()).then_some(table));
             steps.extend(of_table);
         }
         self.nft.apply(&steps)?;
-        self.remember(changed);
+        self.remember(changed.iter().map(Cow::as_ref));
         Ok(())
     }
 

@@ -60,6 +60,9 @@ type Scan<K, T> = Option<(K, T)>;
 /// # Errors
 /// The kernel refuses.
 pub fn withdraw(nft: &mut Nft, bridge: &str) -> Result<(), NftError> {
+    Netlink::open()
+        .and_then(|mut netlink| netlink.waive_stamp(bridge))
+        .or_warn("cannot remove the bridge's filters");
     log::clear(nft)?;
     super::trace::clear(nft)?;
     for kind in TableKind::ALL {

@@ -125,6 +125,12 @@ impl PacketRules {
         self.change(move |rules| rules.change_containers(set)).await;
     }
 
+    /// See [`ContainerRules::is_gated`].
+    pub async fn set_gated(&self, is_gated: bool) {
+        let set = move |all: &mut ContainerRules| all.is_gated = is_gated;
+        self.change(move |rules| rules.change_containers(set)).await;
+    }
+
     /// Says whether any node has containers of Docker or Podman.
     pub async fn set_containers_used(&self, is_used: bool) {
         let set = move |all: &mut ContainerRules| all.is_used = is_used;

@@ -7,7 +7,7 @@
 //!   newest port first, which is the TAP. So the kernel floods exactly while there is no TAP, from
 //!   the moment at which a router ends, however it ends. Without the family `bridge`, it never does.
 //! - Packets lose their mark when they leave by the bridge, as they would in a veth or the TAP. The
-//!   kernel would route the outer packet by it.
+//!   kernel would route the outer packet by it. Only the [stamp](super::stamp) stays.
 //! - A set that no rule uses names the peers in use, for the next run.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,12 +17,14 @@ use std::time::Duration;
 use hostnet::nft::{
     Base, Chain, Element, Expr, Field, HookPoint, Meta, Rule, Set, Verdict, padded,
 };
+use hostnet::stamp::STAMP;
 use wire::PeerId;
 
 use super::Side::{self, Destination, Source};
+use super::stamp::mark;
 use super::{
-    IpFamily, ROUTER_PORT, RuleSettings, UDP, accept, address_of, chain, constant, drop_as, filter,
-    is, is_not, jump, load, lookup, octets, rule, set, transport_bits,
+    IpFamily, ROUTER_PORT, RuleSettings, UDP, accept, address_of, chain, drop_as, filter, is,
+    is_not, jump, load, lookup, octets, rule, set, transport_bits,
 };
 use crate::settings::kernel_vxlan_port;
 
@@ -148,6 +150,15 @@ pub fn vxlan_device_of(bridge: &str, underlay: IpFamily) -> String {
     }
 }
 
+/// Matches broadcast and multicast frames.
+pub(super) fn to_group() -> Vec<Expr> {
+    vec![
+        load(Base::Link, 0, 4),
+        Expr::Mask(vec![1, 0, 0, 0]),
+        is_not(&[0; 4]),
+    ]
+}
+
 impl RuleSettings {
     /// The UDP port of the kernel's VXLAN device. No socket can share it.
     pub fn kernel_vxlan_port(&self) -> u16 {
@@ -223,14 +234,9 @@ impl RuleSettings {
 
     /// The last rule for packets to the bridge. Others, such as kube-proxy, read marks until then.
     pub(super) fn unmarked(&self) -> Rule {
-        rule([
-            Expr::Meta(Meta::Mark),
-            is_not(&[0; 4]),
-            Expr::Meta(Meta::OutName),
-            is(&self.bridge_name()),
-            constant(&[0; 4]),
-            Expr::SetMeta(Meta::Mark),
-        ])
+        let is_marked = vec![Expr::Meta(Meta::Mark), is_not(&[0; 4])];
+        let to_bridge = vec![Expr::Meta(Meta::OutName), is(&self.bridge_name())];
+        rule([is_marked, to_bridge, mark(STAMP, 0)].concat())
     }
 
     /// Drops what others than admitted peers send to a device.
@@ -274,12 +280,7 @@ impl RuleSettings {
             let drop = Expr::Verdict(Verdict::Drop);
             rule([to(&device), vec![key(), lookup(FLOODED, false), drop]].concat())
         }));
-        let to_group = vec![
-            load(Base::Link, 0, 4),
-            Expr::Mask(vec![1, 0, 0, 0]),
-            is_not(&[0; 4]),
-        ];
-        let hooked = rule([to_group, vec![jump("floods")]].concat());
+        let hooked = rule([to_group(), vec![jump("floods")]].concat());
         let flooded = Set {
             timeout: Some(FLOODED_FOR),
             ..set(FLOODED, &[Field::PacketType], BTreeSet::new())

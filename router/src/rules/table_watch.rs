@@ -17,7 +17,7 @@ use crate::reconcile::{Findings, Reconciler};
 use crate::shared::Shared;
 use crate::shortcuts::keep::CAPTURE_TABLE;
 
-/// Interval between polls after a transaction, and while there are policies, which fail open.
+/// Interval between polls after a transaction, and while there are policies, whose loss closes pods.
 const INTERVAL: Duration = Duration::from_millis(250);
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 

@@ -536,6 +536,36 @@ fn only_misspelt_variables_cause_a_warning() {
 }
 
 #[test]
+fn typo_in_the_file_does_not_stop_the_router_of_a_host() {
+    let dir = tempfile::tempdir().unwrap();
+    let (file, state) = (dir.path().join("weft.toml"), StateDir::new(dir.path()));
+    let start = |text: &str, line: &[&str]| {
+        std::fs::write(&file, format!("state_dir = {:?}\n{text}", dir.path())).unwrap();
+        let loaded = load_or_last(flags(line), Some(&file), "host-1").ok()?;
+        keep(&loaded, &state);
+        state.settle();
+        Some((loaded.refused.is_some(), loaded.ranges.to_string()))
+    };
+    let typos = [
+        "mut = 1400",
+        "mtu = 70000",
+        "range = \"10.9",
+        "[",
+        "mtu = 1400\nmtu = 1300",
+    ];
+    assert_eq!(start(typos[0], &[]), None, "there was no start yet");
+    let range = "10.8.0.0/16".to_owned();
+    assert_eq!(
+        start("range = '10.8.0.0/16'", &[]),
+        Some((false, range.clone()))
+    );
+    for typo in typos {
+        assert_eq!(start(typo, &[]), Some((true, range.clone())), "{typo}");
+        assert_eq!(start(typo, &["--mtu=abc"]), None, "somebody sees this fail");
+    }
+}
+
+#[test]
 fn invalid_settings_do_not_stop_a_router_of_kubernetes() {
     let dir = tempfile::tempdir().unwrap();
     let state = format!("--state-dir={}", dir.path().display());

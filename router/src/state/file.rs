@@ -18,6 +18,8 @@ pub enum StateFile {
     Starts,
     /// The settings of the last start in Kubernetes.
     Settings,
+    /// Those of the last start on a host.
+    HostSettings,
     /// The keys derived from the passwords.
     Keys,
     /// Tells whether the password file is still the one from which these keys were derived.
@@ -32,6 +34,8 @@ pub enum StateFile {
     Policies,
     /// Their changes since then.
     Journal,
+    /// What the nodes whose routers are away know of this one's pods.
+    Absences,
     /// The DNS answers that policies depend on.
     Lookups,
     /// The operator's changes of the targets.
@@ -65,12 +69,13 @@ impl StateFile {
     pub const OF_PASSWORD: [Self; 3] = [Self::Keys, Self::KeysOrigin, Self::Secret];
 
     /// All files.
-    pub const ALL: [Self; 25] = [
+    pub const ALL: [Self; 27] = [
         Self::Identity,
         Self::Machine,
         Self::Boot,
         Self::Starts,
         Self::Settings,
+        Self::HostSettings,
         Self::Keys,
         Self::KeysOrigin,
         Self::Secret,
@@ -78,6 +83,7 @@ impl StateFile {
         Self::Attachments,
         Self::Policies,
         Self::Journal,
+        Self::Absences,
         Self::Lookups,
         Self::Targets,
         Self::TargetPeers,
@@ -101,6 +107,7 @@ impl StateFile {
             Self::Boot => "boot",
             Self::Starts => "starts",
             Self::Settings => "settings.toml",
+            Self::HostSettings => "host-settings.toml",
             Self::Keys => "password.keys",
             Self::KeysOrigin => "password-origin",
             Self::Secret => "password.secret",
@@ -108,6 +115,7 @@ impl StateFile {
             Self::Attachments => "attachments.json",
             Self::Policies => "policies.json",
             Self::Journal => "policies.journal",
+            Self::Absences => "absences.json",
             Self::Lookups => "lookups.json",
             Self::Targets => "targets.json",
             Self::TargetPeers => "target-peers.json",

@@ -15,12 +15,11 @@ const WATCHED: Duration = Duration::from_secs(40);
 /// How long losses may last without getting fewer. A large cluster needs time for all links.
 const PATIENCE: Duration = Duration::from_secs(5);
 /// Conditions that do not speak against a new router.
-const EXPECTED: [Trouble; 4] = [
+const EXPECTED: [Trouble; 3] = [
     // They follow from any change of the MTU, until the pods are recreated.
     Trouble::PodMtu,
     Trouble::Ipv6Mtu,
     // They describe the cluster, and the old router may just not report them.
-    Trouble::PoliciesIgnored,
     Trouble::PodsStranded,
 ];
 

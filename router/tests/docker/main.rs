@@ -16,6 +16,7 @@ mod hosts;
 mod members;
 mod names;
 mod pages;
+mod policies;
 mod protection;
 mod proxies;
 mod quick_start;

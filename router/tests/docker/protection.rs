@@ -88,7 +88,9 @@ fn ports_stay_closed_whatever_stops_the_router() {
         // Valid, but the start fails.
         "echo 'metrics_address = \"192.0.2.77:1\"' | tee -a /etc/weft/{weft,shop}.toml",
         "echo 'mut = 1300' | tee -a /etc/weft/{weft,shop}.toml",
-        "systemctl disable --now weft weft@shop; nft flush ruleset; systemctl restart docker",
+        "systemctl disable --now weft weft@shop",
+        // Before the boot, this would close the additional network altogether.
+        "nft flush ruleset; systemctl restart docker",
     ];
     assert_stays_closed(&lan, &mut host, &scripts);
     assert_router_decides(&lan, &host);

@@ -118,6 +118,7 @@ impl Sample {
                 IpNet::V6(_) => DockerShare::NoNetwork,
             },
             is_used: self.flag(),
+            is_gated: self.flag() && ranges.ring().addr().is_ipv4(),
         };
         let (outer, routes) = (self.outer(ranges), self.routes(ranges));
         let basic = settings.tables(pods.iter(), &outer, &routes, containers, self.flag());
@@ -259,6 +260,7 @@ impl Sample {
         let rules = PolicyRules {
             bridge: self.bridge.to_owned(),
             marks: self.pick(&MARKS),
+            log_group: 6784,
             crossing: self.some(["10.32.0.0/12", "fd32::/48"].map(|range| range.parse().unwrap())),
         };
         let enforced = Enforced {
@@ -271,7 +273,9 @@ impl Sample {
                 has_node: self.flag(),
                 held: (!Feature::Queue.is_missing().unwrap()).then(Default::default),
             }),
+            docker_group: self.flag().then_some(4711),
             pods,
+            ..Enforced::default()
         };
         rules.tables(&enforced, Generation(self.pick(&[1, 2, 255])))
     }

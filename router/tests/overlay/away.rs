@@ -30,7 +30,7 @@ fn is_allowed(world: &World) -> Option<bool> {
     Some(answer.ok()?.allowed)
 }
 
-fn uses_kernel(node: &Node) -> bool {
+pub(crate) fn uses_kernel(node: &Node) -> bool {
     let mut links = Command::new(WEFT);
     links.args(["status", "links", "--socket"]);
     let links = links.arg(&node.layout.socket).output().unwrap();

@@ -572,48 +572,44 @@ fn node_address_inside_the_range_is_reported() {
 
 #[test]
 #[ignore = "needs namespaces: .ci/run"]
-fn admin_network_policies_are_named_if_they_can_be_read() {
+fn admin_network_policies_are_read_or_named_as_unreadable() {
     const KINDS: [&str; 2] = ["adminnetworkpolicies", "baselineadminnetworkpolicies"];
     let kube = Kubernetes::start();
     let (server, kubeconfig) = (&kube.server, &kube.kubeconfig);
     let machine = Stranger::join(&kube.world, 111);
     server.set_node("n1", "uid-n1", &machine.address.to_string());
-    let create = |kind, name: &str| server.set(kind, json!({"metadata": {"name": name}}));
+    let create = |kind, name: &str, mut spec: serde_json::Value| {
+        spec["subject"] = json!({"namespaces": {}});
+        spec["ingress"] = json!([{"action": "Allow", "from": [{"namespaces": {}}]}]);
+        server.set(kind, json!({"metadata": {"name": name}, "spec": spec}));
+    };
+    let count = |member: &Member| member.status().and_then(|status| status.node.policies);
     let messages = |member: &Member| {
         let conditions = member.status().into_iter().flat_map(|all| all.conditions);
         let conditions = conditions.filter(|one| one.name.starts_with("polic"));
         conditions.map(|one| one.message).collect::<Vec<_>>()
     };
-    create(KINDS[0], "tenants");
-    create(KINDS[1], "default");
+    create(KINDS[0], "tenants", json!({"priority": 5}));
+    create(KINDS[1], "default", json!({}));
 
-    // An older ClusterRole, and a cluster without the CustomResourceDefinition.
+    // A ClusterRole that hides one kind, and a cluster without the other's definition.
     server.fail(KINDS[0], Fault::Status(403));
     server.fail(KINDS[1], Fault::Status(404));
     let mut member = Member::start("n1", machine, kubeconfig);
-    eventually("the router is ready and has asked", || {
-        member.conflist().is_file() && KINDS.iter().all(|kind| server.requests(kind) > 0)
-    });
-    assert_eq!(messages(&member), [""; 0]);
-    let log = member.log().to_lowercase();
-    assert!(!log.contains("adminnetworkpolic"), "{log}");
+    eventually(
+        "the router names what it may not read",
+        || matches!(&messages(&member)[..], [one] if one.contains("AdminNetworkPolicy")),
+    );
 
     member.restart(kubeconfig);
-    eventually("both kinds are named", || {
-        matches!(&messages(&member)[..], [admin, baseline]
-            if admin.contains("AdminNetworkPolicy tenants: ")
-                && baseline.contains("BaselineAdminNetworkPolicy default: "))
-    });
+    eventually("both kinds apply", || count(&member) == Some(2));
+    assert_eq!(messages(&member), [""; 0]);
     server.delete(KINDS[1], "default");
-    let names: Vec<_> = (0..7).map(|number| format!("p{number}")).collect();
-    names.iter().for_each(|name| create(KINDS[0], name));
-    eventually(
-        "the condition follows",
-        || matches!(&messages(&member)[..], [admin] if admin.contains("p3, p4 and 3 more")),
-    );
-    names.iter().for_each(|name| server.delete(KINDS[0], name));
-    server.delete(KINDS[0], "tenants");
-    eventually("the condition ends", || messages(&member).is_empty());
+    create(KINDS[0], "tenants", json!({"priority": 5000}));
+    eventually("the router follows", || {
+        let is_named = |one: &String| one.starts_with("AdminNetworkPolicy tenants: ");
+        count(&member) == Some(1) && messages(&member).iter().any(is_named)
+    });
 }
 
 #[test]

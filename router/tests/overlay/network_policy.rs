@@ -2,6 +2,7 @@
 //! the router or the API server is away.
 
 mod flushes;
+mod seams;
 
 use std::io::{Read as _, Write as _};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};

@@ -64,13 +64,14 @@ fn copy_opens_nothing_that_policies_close_and_is_replaced() {
     load(&world, &saved);
     assert!(is_closed());
     eventually("the open connection goes on", || answers(&mut connection));
-    eventually("pods without policies talk", || {
-        open.iter().all(|to| connect(&forbidden, *to).is_some())
-    });
+    // A policy may have selected these pods since.
+    let is_open = |to: &_| connect(&forbidden, *to).is_some();
+    assert!(!open.iter().any(is_open));
 
     world.start_router_again(0, &[]).unwrap();
     eventually("the next router replaces it", || copies(&world).is_empty());
     eventually("the policy applies as before", is_judged);
+    eventually("pods without policies talk", || open.iter().all(is_open));
     leaks.assert_none();
 }
 

@@ -179,10 +179,10 @@ fn hooks_follow_the_policies_and_the_tables_stay() {
     let mut nft = Nft::open_in(&node.netns).unwrap();
     let (table, mut first) = (TableKind::Policy.name(BRIDGE), None);
     let kinds = [
-        ("Ingress", 3),
-        ("Egress", 3),
-        ("Ingress, Egress", 3),
-        ("", 2),
+        ("Ingress", 4),
+        ("Egress", 4),
+        ("Ingress, Egress", 4),
+        ("", 3),
     ];
     for (types, hooks) in kinds
         .iter()
@@ -194,8 +194,9 @@ fn hooks_follow_the_policies_and_the_tables_stay() {
         node.enforce(&cluster);
         let families = [Family::Inet, Family::Bridge];
         let observed = families.map(|family| nft.observe(family, &table).unwrap().unwrap());
-        let chains = observed.iter().flat_map(|one| one.chains.values());
-        assert_eq!(chains.flatten().count(), hooks, "{types}");
+        let chains = observed.iter().flat_map(|one| &one.chains);
+        let judging = chains.filter(|(name, hook)| hook.is_some() && !name.starts_with("stamp_"));
+        assert_eq!(judging.count(), hooks, "{types}");
         let handles = families.map(|family| nft.tables(family).unwrap()[&table]);
         assert_eq!(handles, *first.get_or_insert(handles), "{types}");
         let verdict = [(connection(&cluster), types.is_empty())];
@@ -287,7 +288,7 @@ fn saved_policies_apply_again_whenever_rules_are_lost() {
     let runtime = Runtime::new().unwrap();
     for _ in 0..3 {
         flush(&node);
-        runtime.block_on(enforcement.enforce_saved());
+        runtime.block_on(enforcement.restore());
         let forbidden = [(connection(&cluster), false)];
         assert_eq!(node.wrong(&forbidden, Way::Pod), []);
     }
@@ -322,7 +323,7 @@ fn policy_that_is_too_large_is_closed_and_named() {
         })
         .unwrap();
     let runtime = Runtime::new().unwrap();
-    runtime.block_on(enforcement.enforce_saved());
+    runtime.block_on(enforcement.restore());
     let message = conditions.message(Trouble::PolicyTooLarge).unwrap();
     assert!(message.starts_with("NetworkPolicy x/closed: "), "{message}");
     let connection = connection(&cluster);

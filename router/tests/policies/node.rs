@@ -1,7 +1,7 @@
 //! A node whose pods are interfaces without a kernel behind them: tests send and receive their
 //! frames.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -200,6 +200,7 @@ impl Node {
         let rules = PolicyRules {
             bridge: BRIDGE.to_owned(),
             marks: 0xff00_0000,
+            log_group: 6784,
             crossing: Vec::new(),
         };
         let keeper = netns.run(|| PolicyKeeper::open(rules)).unwrap().unwrap();
@@ -233,12 +234,10 @@ impl Node {
     pub(crate) fn enforce(&mut self, cluster: &Cluster) {
         let verdicts = cluster.compile(&self.name);
         let pods = self.interfaces.clone();
-        let audited = BTreeSet::new();
         let enforced = Enforced {
             verdicts,
-            audited,
             pods,
-            watch: None,
+            ..Enforced::default()
         };
         self.keeper.enforce(enforced).unwrap();
     }

@@ -185,6 +185,9 @@ pub enum Meta {
     OutName = 7,
     /// Type of the incoming interface (`ARPHRD_*`), two bytes in host byte order.
     InType = 8,
+    /// The user of the sending socket, four bytes in host byte order. The rule does not match packets
+    /// that no program of this namespace has sent.
+    User = 10,
     /// Address family: 2 for IPv4, 10 for IPv6. One byte.
     NfProto = 15,
     /// Transport protocol, one byte.
@@ -241,6 +244,8 @@ pub enum Tracked {
     Server(Field),
     /// The address that the client has sent to, such as that of a Service.
     Asked(Field),
+    /// The address that the server answers to, such as that of masquerading.
+    Answered(Field),
     /// The transport protocol, one byte.
     Protocol,
     /// The client's port, two bytes in network byte order.
@@ -277,6 +282,8 @@ impl Tracked {
             Self::Server(family) => (source(family), Some(REPLY)),
             Self::Asked(Field::Ipv4) => (20, Some(ORIGINAL)),
             Self::Asked(_) => (22, Some(ORIGINAL)),
+            Self::Answered(Field::Ipv4) => (20, Some(REPLY)),
+            Self::Answered(_) => (22, Some(REPLY)),
             Self::Protocol => (10, None),
             Self::ClientPort => (11, Some(ORIGINAL)),
             Self::AskedPort => (12, Some(ORIGINAL)),

@@ -234,5 +234,5 @@ fn network_name(policy: &NetworkPolicy) -> String {
 }
 
 fn cluster_name(policy: &ClusterPolicy) -> String {
-    format!("ClusterNetworkPolicy {}", policy.name)
+    format!("{} {}", policy.kind, policy.name)
 }

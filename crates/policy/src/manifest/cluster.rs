@@ -10,7 +10,7 @@ use crate::rules::{
 };
 
 /// The last priority.
-const LAST: u16 = 1000;
+pub(super) const LAST: u16 = 1000;
 
 impl TryFrom<Value> for ClusterPolicy {
     type Error = ManifestError;
@@ -65,6 +65,7 @@ fn read(root: &Field<'_>) -> ClusterPolicy {
         pods: Selector::default(),
     };
     ClusterPolicy {
+        kind: "ClusterNetworkPolicy",
         name,
         tier,
         priority: priority.map_or(LAST, |field| read_priority(&field)),

@@ -111,6 +111,7 @@ fn cluster_policy() -> impl Strategy<Value = ClusterPolicy> {
     let tier = select(&[Tier::Admin, Tier::Baseline][..]);
     let parts = (tier, pod_selector(), rules(), rules());
     parts.prop_map(|(tier, subject, ingress, egress)| ClusterPolicy {
+        kind: "ClusterNetworkPolicy",
         name: String::new(),
         tier,
         priority: 0,

@@ -11,7 +11,7 @@ use aya::programs::ProgramFd;
 use hostnet::errors::ResultExt as _;
 use hostnet::kernel::Feature;
 use hostnet::tc::{Filter, FilterQdisc, Hook};
-use hostnet::{Link, Netlink, NetlinkError, tcx};
+use hostnet::{Link, Netlink, NetlinkError, stamp, tcx};
 use ipnet::IpNet;
 use nix::errno::Errno;
 
@@ -19,8 +19,9 @@ use crate::Error;
 use crate::connections::restore_tracking;
 
 const HOOKS: [Hook; 2] = [Hook::Ingress, Hook::Egress];
-/// After the filters of other programs. By default, `tc` gives them 49152 or less.
-pub const FILTER_PRIORITY: u16 = 65_000;
+/// After the filters of other programs, to which `tc` gives 49152 or less, and after that of the
+/// [stamp]. So the program records no frame that has missed the rules.
+pub const FILTER_PRIORITY: u16 = 65_001;
 
 /// The kinds of interfaces. Each has its own programs, by [`HOOKS`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -106,11 +107,12 @@ impl Attacher {
         link: &Link,
         qdiscs: &[(u32, String)],
     ) -> Result<Option<String>, NetlinkError> {
-        let (own, ids, name) = (filter_of(&self.bridge), self.ids(), &link.name);
+        let own = [filter_of(&self.bridge), stamp::filter(&self.bridge)];
+        let (ids, name) = (self.ids(), &link.name);
         for (_, kind) in qdiscs.iter().filter(|(index, _)| *index == link.index) {
             if kind == "clsact" {
                 let filters = filters(&mut self.netlink, link.index)?;
-                if filters.iter().any(|filter| *filter != own) {
+                if filters.iter().any(|filter| !own.contains(filter)) {
                     return Ok(Some(format!("{name} has a filter of tc")));
                 }
             } else if kind != "noqueue" && kind != "noop" {
@@ -215,14 +217,8 @@ impl Attacher {
 /// the pods in these networks again. `deletes_qdiscs`: also delete each `clsact` that is then empty,
 /// which interrupts its interface for a moment.
 pub fn remove(bridge: &str, networks: &[IpNet], deletes_qdiscs: bool) -> Result<(), Error> {
-    let (mut netlink, own) = (Netlink::open()?, filter_of(bridge));
-    let mut found = Vec::new();
-    for (index, qdisc) in netlink.filter_qdiscs()? {
-        let filters = filters(&mut netlink, index)?;
-        if qdisc == FilterQdisc::Clsact && filters.contains(&own) {
-            found.push((index, filters.iter().all(|filter| *filter == own)));
-        }
-    }
+    let mut netlink = Netlink::open()?;
+    let found = find_filters(&mut netlink, bridge)?;
     let (prefix, mut notes) = (note_prefix(bridge), Vec::new());
     if let Some(Link {
         index, alt_names, ..
@@ -237,20 +233,45 @@ pub fn remove(bridge: &str, networks: &[IpNet], deletes_qdiscs: bool) -> Result<
     };
     // Resets need this as soon as a filter is gone, and timeouts after the last packet.
     let restored = restore();
-    let removed = remove_filters(&mut netlink, own, &found, deletes_qdiscs);
+    let removed = delete_filters(&mut netlink, &found, deletes_qdiscs);
     let removed = removed.and(remove_noted(&mut netlink, &prefix, &notes));
     let restored = restored.and(restore());
     removed.and(restored.map_err(Error::from))
 }
 
-/// `found` has each interface with the filter, and whether it has no other one.
-fn remove_filters(
+/// Removes only the filters, which takes no time. Programs of tcx stay for [`remove`].
+pub fn remove_filters(bridge: &str) -> Result<(), Error> {
+    let mut netlink = Netlink::open()?;
+    let found = find_filters(&mut netlink, bridge)?;
+    delete_filters(&mut netlink, &found, false)
+}
+
+/// An interface's index, the program's filter there, and whether it has no other one.
+type Found = (u32, Filter, bool);
+
+/// weft 0.4 had the program where the [stamp] is now. Only a bridge has that at its ingress.
+fn find_filters(netlink: &mut Netlink, bridge: &str) -> Result<Vec<Found>, NetlinkError> {
+    let places = [filter_of(bridge), stamp::filter(bridge)];
+    let (bridge, mut found) = (netlink.link(bridge)?.map(|link| link.index), Vec::new());
+    for (index, qdisc) in netlink.filter_qdiscs()? {
+        if qdisc == FilterQdisc::Clsact && Some(index) != bridge {
+            let (ingress, all) = (
+                netlink.filters(index, Hook::Ingress)?,
+                filters(netlink, index)?,
+            );
+            let own = places.into_iter().filter(|own| ingress.contains(own));
+            found.extend(own.map(|own| (index, own, all.iter().all(|one| *one == own))));
+        }
+    }
+    Ok(found)
+}
+
+fn delete_filters(
     netlink: &mut Netlink,
-    own: Filter,
-    found: &[(u32, bool)],
+    found: &[Found],
     deletes_qdiscs: bool,
 ) -> Result<(), Error> {
-    for &(index, is_alone) in found {
+    for &(index, own, is_alone) in found {
         match is_alone && deletes_qdiscs {
             true => netlink.del_clsact(index)?,
             false => netlink.del_filters(index, own)?,
@@ -307,13 +328,6 @@ fn note_prefix(bridge: &str) -> String {
     format!("{bridge}-shortcut-programs-")
 }
 
-/// Networks can share the underlay, so the handle is a hash of the bridge's name (FNV-1a).
 fn filter_of(bridge: &str) -> Filter {
-    let hash = bridge.bytes().fold(0x811c_9dc5_u32, |hash, byte| {
-        (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193)
-    });
-    Filter {
-        priority: FILTER_PRIORITY,
-        handle: hash.max(1),
-    }
+    Filter::of_bridge(bridge, FILTER_PRIORITY)
 }

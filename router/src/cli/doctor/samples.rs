@@ -8,9 +8,12 @@ use hostnet::nft::{Expr, Table, Tracked};
 use ipnet::IpNet;
 
 use crate::dns::rules::{HostAskers, NameRules};
-use crate::policies::rules::{Enforced, Generation, LOG_GROUP, PolicyRules, Watch};
+use crate::policies::rules::{Enforced, Generation, PolicyRules, Watch};
 use crate::rules::capture::CapturedPackets;
 use crate::rules::{ContainerRules, OuterInterfaces, PeerRoutes, PodInterface, RuleSettings, TCP};
+
+/// Any group does, because the samples are only checked.
+const LOG_GROUP: u16 = 1;
 
 /// The rules of a feature.
 #[derive(Debug)]
@@ -72,6 +75,7 @@ impl RuleSettings {
             crossing: Vec::new(),
             bridge,
             marks: 1,
+            log_group: LOG_GROUP,
         }
         .tables(&enforced, Generation(1));
         let names = names.table(std::iter::empty());

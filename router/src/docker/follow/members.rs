@@ -1,16 +1,21 @@
 //! Makes the containers in Docker's network pods of this node.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use hostnet::errors::ResultExt as _;
+use ipnet::IpNet;
 use wire::Trouble;
 
 use super::Follower;
-use crate::docker::api::Docker;
+use crate::docker::api::{Docker, DockerError};
+use crate::docker::state::DockerState;
 use crate::docker::{Listed, Network};
 use crate::endpoints::Container;
 use crate::host::Host;
 
+/// The subject of the condition for containers that cannot be admitted.
+const HELD: &str = "Docker";
 /// A container that stops may lack its port for this long.
 const PORTLESS: Duration = Duration::from_secs(8);
 /// A fixed address may need this long to come from another host.
@@ -34,8 +39,14 @@ impl Follower {
                 .iter()
                 .filter_map(|one| Some((one, network.containers.get(&one.id)?)))
         };
+        self.gate(all).await;
+        let members = running().map(|(one, _)| one).collect();
+        let mut others = self.other_addresses(docker, members).await?;
         let containers = running().filter_map(|(one, endpoint)| {
-            one.container(endpoint, &self.inspected.names(one, &network.name))
+            Some(Container {
+                other_addresses: others.remove(&one.id).unwrap_or_default(),
+                ..one.container(endpoint, &self.inspected.names(one, &network.name))?
+            })
         });
         let is_allowed = |one: &Container| {
             network
@@ -48,11 +59,56 @@ impl Follower {
         let ports = self.handles.host.blocking(Host::docker_ports).await??;
         let is_complete =
             running().filter(|(one, _)| one.has_started()).count() == network.containers.len();
-        self.handles.endpoints.set_docker(containers, ports).await;
+        let held = self.handles.endpoints.set_docker(containers, ports).await;
+        let is_waiting = is_waiting || held.is_some();
+        let conditions = &self.handles.conditions;
+        match held {
+            Some(why) => conditions.raise_for(Trouble::PoliciesWaiting, HELD, why),
+            None => conditions.clear_for(Trouble::PoliciesWaiting, HELD),
+        }
         self.announce(&fixed, listed).await;
         let added = self.added_address(network).await?;
         self.report(stray.or(added), listed);
         Ok(is_complete && !is_waiting)
+    }
+
+    /// Closes new containers until they are admitted, if it matters who they are: with policies, and
+    /// with several projects, whose names must not mix.
+    async fn gate(&mut self, all: &[Listed]) {
+        let projects: BTreeSet<_> = all.iter().filter_map(Listed::project).collect();
+        self.save(DockerState {
+            has_projects: projects.len() > 1,
+            ..self.state.clone()
+        });
+        let is_gated = self.state.is_gated(&self.handles.settings);
+        self.handles.rules.set_gated(is_gated).await;
+    }
+
+    /// The addresses that these containers have in Docker's own networks, by their IDs.
+    async fn other_addresses(
+        &self,
+        docker: &mut Docker,
+        members: Vec<&Listed>,
+    ) -> Result<BTreeMap<String, Vec<IpNet>>, DockerError> {
+        let settings = &self.handles.settings;
+        let mut found: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        if settings.policies.is_none() {
+            return Ok(found);
+        }
+        let mut names: BTreeSet<_> = members.into_iter().flat_map(Listed::all_networks).collect();
+        names.remove(settings.network.as_str());
+        // Each of weft's networks has its own policies.
+        for sibling in control::Network::on_this_host() {
+            names.remove(sibling.as_str());
+        }
+        for name in names {
+            // The network lists an address before the container does.
+            let network = docker.network(name).await?.unwrap_or_default();
+            for (id, endpoint) in network.containers {
+                found.entry(id).or_default().extend(endpoint.addresses());
+            }
+        }
+        Ok(found)
     }
 
     /// The containers whose address from `--ip` this node can get, what is wrong with another one,

@@ -292,7 +292,7 @@ async fn check_protection(network: Option<&Network>) -> anyhow::Result<Option<St
         return Ok(None);
     };
     let install = move || {
-        let error = protection::install(&bridge).err()?;
+        let error = protection::install(&bridge, None).err()?;
         Some(format!(
             "a boot without this router may open the unpublished ports of Docker's containers \
             ({error:#}): run `weft protect-docker --bridge {bridge}`"

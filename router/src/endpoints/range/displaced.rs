@@ -242,7 +242,7 @@ fn foreign_table(bridge: &str) -> Option<String> {
     let table = Nft::open()
         .and_then(|mut nft| nft.observe(Family::Inet, &name))
         .or_warn("cannot look for a table with the name of weft's")??;
-    (table.is_copy() && !table.chains.contains_key("leaving")).then(|| {
+    (table.is_copy() && !table.chains.contains_key("accounting")).then(|| {
         format!("weft replaces the nftables table inet {name} with its own: load your rules under another name")
     })
 }

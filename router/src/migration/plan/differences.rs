@@ -241,7 +241,7 @@ impl Plan<'_> {
         });
         let foreign = objects.by_kind.iter().filter(|(kind, _)| {
             (kind.contains("Policy.") || kind.starts_with("HostEndpoint."))
-                && !kind.starts_with("ClusterNetworkPolicy.")
+                && !kind.ends_with(".policy.networking.k8s.io")
         });
         let foreign = foreign
             .flat_map(|(kind, all)| all.iter().map(move |one| format!("{kind} {}", name(one))));

@@ -276,8 +276,8 @@ impl Enforcement {
         let failed = self.conditions.message(Trouble::PoliciesNotEnforced);
         failed.or_else(|| match self.is_on() {
             false => Some("network policies are off on this node (--network-policy in Kubernetes, --policies on hosts)".to_owned()),
-            true => (self.progress() < Progress::Enforcing)
-                .then(|| "the router has just started, or waits for other nodes".to_owned()),
+            true => (self.progress() == Progress::Reading)
+                .then(|| "the router has just started, and reads the policies".to_owned()),
         })
     }
 }

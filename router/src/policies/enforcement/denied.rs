@@ -7,11 +7,12 @@ use std::thread;
 use std::time::Duration;
 
 use control::{DenialCount, DeniedConnection, DeniedConnections, JudgedConnection, share_fairly};
+use hostnet::kernel::Feature;
 use hostnet::nft::{NftError, PacketLog};
 use nix::libc::ENOBUFS;
 use policy::{Cluster, Connection, Owner, Protocol};
 use tokio::task::spawn_blocking;
-use wire::Mac;
+use wire::{Mac, Trouble};
 
 use super::Enforcement;
 use super::answers::{DnsFacts, with_note};
@@ -19,7 +20,7 @@ use super::strangers::Places;
 use crate::conditions::unix_now;
 use crate::inventory::workload;
 use crate::policies::question::{describe, reason};
-use crate::policies::rules::{AUDITED, LOG_GROUP, LOGGED, RESET};
+use crate::policies::rules::{AUDITED, LOGGED, PROXIED, RESET};
 use crate::rules::refusals::ip_packet;
 use crate::shared::clock::thread_time;
 
@@ -38,6 +39,11 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(2);
 /// The reason for a reset of a connection that policies allow.
 const LOST: &str = "reset, because conntrack has lost the connection and this node has no record \
     of which end opened it. Policies allow only this direction";
+
+/// The reason for a denied packet of the node.
+const BY_PROXY: &str = "Docker's proxy hides the client of a published port, and policies do not \
+    open this port to everybody. Call an IPv4 address of the host from another machine, or call \
+    the container itself";
 
 /// The reason for a denied packet to a name that is allowed by now.
 const EARLY: &str = "it came before the kernel had the address from its DNS answer";
@@ -62,7 +68,7 @@ struct Seen {
     count: u64,
     reason: String,
     policy: Option<String>,
-    /// Whether it was reset although policies allowed it.
+    /// Whether it was stopped although policies allowed it.
     was_allowed: bool,
     /// The MAC addresses of client and server in the last packet.
     macs: Option<[Mac; 2]>,
@@ -102,6 +108,7 @@ impl DeniedLog {
                 with_note(reason(&judgement), dns.note),
                 denial.reason.policies(),
             ),
+            (None, _) if prefix == PROXIED => (BY_PROXY.to_owned(), None),
             (None, _) if prefix == RESET => (LOST.to_owned(), None),
             (None, None) if matches!(cluster.owner(connection.server), Owner::Host(_)) => {
                 (EARLY.to_owned(), None)
@@ -125,7 +132,7 @@ impl DeniedLog {
             count,
             reason,
             policy,
-            was_allowed: prefix == RESET && denial.is_none(),
+            was_allowed: [RESET, PROXIED].contains(&prefix) && denial.is_none(),
             macs: macs(header),
         };
         if first.is_none() {
@@ -231,10 +238,18 @@ pub async fn follow(enforcement: Enforcement) -> &'static str {
     if !enforcement.is_on() {
         return std::future::pending().await;
     }
+    let (conditions, group) = (enforcement.conditions.clone(), enforcement.log_group);
     match spawn_blocking(move || collect(&enforcement)).await {
         Ok(Err(error)) => {
-            let error = format!("{:#}", anyhow::Error::from(error));
-            tracing::warn!(error, "weft policy denied is not available");
+            let message = format!(
+                "weft policy denied lists nothing, because the log group {group} of nftables is not \
+                 available: {:#}. Stop the program that has it, or change --vxlan-port",
+                anyhow::Error::from(error)
+            );
+            // A missing module has its own condition.
+            if matches!(Feature::Log.is_missing(), Ok(false)) {
+                conditions.raise_for(Trouble::PolicyProblem, "log", message);
+            }
         }
         Ok(Ok(())) => {}
         Err(error) => tracing::error!(%error, "reading the denied connections failed"),
@@ -243,7 +258,7 @@ pub async fn follow(enforcement: Enforcement) -> &'static str {
 }
 
 fn collect(enforcement: &Enforcement) -> Result<(), NftError> {
-    let mut log = PacketLog::bind(LOG_GROUP, LOGGED)?;
+    let mut log = PacketLog::bind(enforcement.log_group, LOGGED)?;
     loop {
         let mut packets = match log.recv() {
             Ok(packets) => packets,

@@ -20,6 +20,7 @@ use super::Enforcement;
 use super::recent::Recent;
 use crate::conditions::unix_now;
 use crate::handover::{HeldSockets, Labelled};
+use crate::host::is_reachable;
 use crate::policies::compiled::Compiled;
 use crate::policies::lookups::answer::Answer;
 use crate::policies::lookups::packets::Packets;
@@ -188,10 +189,13 @@ impl Enforcement {
                 continue;
             };
             for mut answer in messages.iter().filter_map(|message| Answer::parse(message)) {
-                // Whoever controls an allowed name must not open the way to a new pod.
-                answer
-                    .addresses
-                    .retain(|one| !inventory.ranges().contains(*one) && !inventory.is_old(one));
+                // Whoever controls an allowed name must not open the way to a new pod, or to a cloud's
+                // metadata service.
+                answer.addresses.retain(|one| {
+                    is_reachable(*one)
+                        && !inventory.ranges().contains(*one)
+                        && !inventory.is_old(one)
+                });
                 let asker = (packet.prefix != FOR_NODE).then_some(client);
                 new.extend(self.lookups.lock().learn(asker, &answer, now));
             }

@@ -224,7 +224,7 @@ impl Reconciler for LookupUpkeep {
     async fn run(&mut self) -> Findings {
         let (enforcement, now) = (self.enforcement.clone(), Instant::now());
         // Until then, nobody knows whose connections count.
-        if enforcement.progress() == Progress::Enforcing && now >= self.next_sweep {
+        if enforcement.progress() > Progress::Reading && now >= self.next_sweep {
             let own = enforcement.clone();
             let swept = spawn_blocking(move || {
                 let began = thread_time();

@@ -7,10 +7,11 @@ use std::time::{Duration, Instant};
 
 use control::AttachmentRef;
 use hostnet::errors::ResultExt as _;
+use hostnet::{Netlink, NetlinkError};
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
-use super::{Enforcement, Progress};
+use super::{Enforcement, Guard, Progress};
 use crate::conditions::Conditions;
 use crate::inventory::{Inventory, OwnPod, Snapshot};
 use crate::policies::Policies;
@@ -54,6 +55,15 @@ pub(super) fn load(state_dir: &Path, policies: &mut Policies) -> bool {
     restored == Some(true)
 }
 
+fn has_filters(bridge: &str) -> bool {
+    let read = || -> Result<_, NetlinkError> {
+        let mut netlink = Netlink::open()?;
+        let bridge = netlink.link(bridge)?;
+        bridge.map_or(Ok(false), |link| netlink.needs_stamp(&link, link.index))
+    };
+    read().unwrap_or(false)
+}
+
 impl Enforcement {
     /// Enforces the policies of the last run if the kernel has lost their rules. This comes before
     /// everything else, because the start may take long without the API server.
@@ -68,14 +78,14 @@ impl Enforcement {
             Conditions::default(),
             Shortcut::default(),
         );
-        if enforcement.is_restored() {
-            enforcement.enforce_saved().await;
-        }
+        // Only the router itself learns whether the filters are still needed.
+        enforcement.guard(Guard::LastRun, has_filters(&settings.bridge));
+        enforcement.restore().await;
     }
 
     /// Stores all that this node knows, unless its start is incomplete.
     pub async fn save(&self, state: &StateDir) {
-        if self.progress() == Progress::Enforcing {
+        if self.progress() > Progress::Reading {
             let (own, state) = (self.clone(), state.clone());
             spawn_blocking(move || {
                 own.end_lookups(&state);
@@ -98,10 +108,7 @@ impl Enforcement {
             let is_new = last
                 .as_ref()
                 .is_none_or(|last| last.revision != policies.revision);
-            (
-                policies.revision,
-                is_new.then(|| policies.manifests().values().cloned().collect()),
-            )
+            (policies.revision, is_new.then(|| policies.saved()))
         });
         let inventory = self.inventory.snapshot();
         let Some(last) = last else {
@@ -136,10 +143,22 @@ impl Enforcement {
     pub async fn keep_saved(&self, state: &StateDir) {
         let [shortest, longest] = PAUSES;
         let mut changes = self.changes();
-        self.enforcing().await;
-        let mut last = None;
+        self.reaches(Progress::Saved).await;
+        let (mut last, mut absences) = (None, None);
         loop {
             changes.mark_unchanged();
+            // The absences follow from the change.
+            self.enforce()
+                .await
+                .ignore("the condition says why it failed");
+            let now = self.reuse.lock().absences().to_vec();
+            if absences.as_ref() != Some(&now) {
+                match serde_json::to_vec(&now) {
+                    Ok(content) if !now.is_empty() => state.store(StateFile::Absences, content),
+                    _ => state.remove(StateFile::Absences),
+                }
+                absences = Some(now);
+            }
             let (own, dir) = (self.clone(), state.clone());
             last = spawn_blocking(move || own.store(&dir, last)).await.ok();
             let (size, journal) = last

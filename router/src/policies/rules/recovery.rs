@@ -12,17 +12,20 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use hostnet::nft::{Base, Chain, Expr, Field, Register, Rule, Set, Tracked, Verdict};
+use hostnet::nft::{
+    Base, Chain, Expr, Field, Register, Rule, Set, Tracked, TrackedConnection, Verdict,
+};
 
 use super::node::TO_NODE;
 use super::roles::{End, Roles};
 use super::{
-    ADDRESS, DENIED, EGRESS, INGRESS, JUDGE, NEW_CONNECTION, NO_CONNECTION, RESET, UNRECORDED,
-    goto, has_state, is_original, is_protocol, jump, logged, of_isolated_pods, tcp_flags, tracked,
+    ADDRESS, DENIED, EGRESS, INGRESS, JUDGE, NEW_CONNECTION, NO_CONNECTION, PolicyRules, RESET,
+    UNRECORDED, goto, has_state, is_original, is_protocol, jump, of_isolated_pods, tcp_flags,
+    tracked,
 };
 use crate::rules::{
     ACK, DENIED_STRAY, DST_NAT, ICMP, ICMPV6, IpFamily, RST, SYN, TCP, UDP, accept, chain, drop_as,
-    flags, is, is_not, is_reply, load, lookup, rule, set, transport_bits,
+    flags, is, is_not, is_reply, load, lookup, octets, rule, set, transport_bits,
 };
 
 /// The chain that records the roles of the packet's entry.
@@ -39,8 +42,9 @@ const RETURN: Expr = Expr::Verdict(Verdict::Return);
 const SENDERS: [Roles; 2] = [Roles::FromClient, Roles::FromServer];
 
 /// A set for each family, to which rules add connections. The kernel limits each to 65,535.
-struct Records {
-    name: &'static str,
+pub(in crate::policies) struct Records {
+    /// The name of the sets, without the family.
+    pub(in crate::policies) name: &'static str,
     protocol: u8,
     /// The ports in a key, after the addresses of client and server.
     ports: &'static [End],
@@ -49,7 +53,7 @@ struct Records {
 }
 
 /// A client's connections to one port share a record, so short connections do not fill the set.
-const TCP_ROLES: Records = Records {
+pub(in crate::policies) const TCP_ROLES: Records = Records {
     name: "tcp_roles",
     protocol: TCP,
     ports: &[End::Server],
@@ -57,7 +61,7 @@ const TCP_ROLES: Records = Records {
 };
 
 /// UDP has no handshake. Without the client's port, a server could reach all ports of its clients.
-const UDP_ROLES: Records = Records {
+pub(in crate::policies) const UDP_ROLES: Records = Records {
     name: "udp_roles",
     protocol: UDP,
     ports: &[End::Client, End::Server],
@@ -72,6 +76,27 @@ const UNKNOWN_ROLES: Records = Records {
 };
 
 impl Records {
+    /// The keys that an entry of conntrack may depend on: its own, and the mirrored one.
+    pub(in crate::policies) fn keys(
+        &self,
+        one: &TrackedConnection,
+    ) -> impl Iterator<Item = Vec<u8>> {
+        let (client, server) = ((one.client, one.client_port), (one.server, one.port));
+        let both = [(client, server), (server, client)].into_iter();
+        both.filter(|_| one.protocol == self.protocol)
+            .map(|(client, server)| {
+                let ports = self.ports.iter().flat_map(|end| {
+                    let port = if *end == End::Client {
+                        client.1
+                    } else {
+                        server.1
+                    };
+                    (u32::from(port) << 16).to_be_bytes()
+                });
+                [octets(client.0), octets(server.0), ports.collect()].concat()
+            })
+    }
+
     fn set(&self, family: IpFamily) -> Set {
         let mut key = vec![family.field(); 2];
         key.extend(self.ports.iter().map(|_| Field::Port));
@@ -121,32 +146,38 @@ pub(super) fn sets() -> impl Iterator<Item = Set> {
     all.flat_map(|records| IpFamily::ALL.map(|family| records.set(family)))
 }
 
-/// The chains, each after those that it jumps to.
-pub(super) fn chains() -> Vec<Chain> {
-    let mut chains = vec![
-        chain(RECORD, None, record()),
-        chain(SEND_RESET, None, send_reset()),
-        chain(RESET_UNKNOWN, None, reset_unknown()),
-    ];
-    chains.extend(SENDERS.into_iter().flat_map(judges));
-    for family in IpFamily::ALL {
-        let unknown = UNKNOWN_ROLES.chain(family);
-        let mut tcp = judge_recorded(&TCP_ROLES, family);
-        tcp.extend(of_isolated_pods(family, &[goto(&unknown)]));
-        // No policy applies yet. A later one must not trust the entry's roles.
-        let noted = UNKNOWN_ROLES.renew(family, Roles::Tracked);
-        tcp.extend([UNKNOWN_ROLES.rule(family, &[noted]), rule([accept()])]);
-        let udp = judge_recorded(&UDP_ROLES, family);
-        chains.extend([
-            chain(&unknown, None, judge_unknown(family)),
-            chain(&TCP_ROLES.chain(family), None, tcp),
-            chain(&UDP_ROLES.chain(family), None, udp),
-        ]);
+impl PolicyRules {
+    /// The chains, each after those that it jumps to.
+    pub(super) fn recovery_chains(&self) -> Vec<Chain> {
+        let mut chains = vec![
+            chain(RECORD, None, record()),
+            chain(SEND_RESET, None, send_reset(self.logged(RESET))),
+            chain(RESET_UNKNOWN, None, reset_unknown()),
+        ];
+        chains.extend(
+            SENDERS
+                .into_iter()
+                .flat_map(|roles| judges(roles, &self.logged(DENIED))),
+        );
+        for family in IpFamily::ALL {
+            let unknown = UNKNOWN_ROLES.chain(family);
+            let mut tcp = judge_recorded(&TCP_ROLES, family);
+            tcp.extend(of_isolated_pods(family, &[goto(&unknown)]));
+            // No policy applies yet. A later one must not trust the entry's roles.
+            let noted = UNKNOWN_ROLES.renew(family, Roles::Tracked);
+            tcp.extend([UNKNOWN_ROLES.rule(family, &[noted]), rule([accept()])]);
+            let udp = judge_recorded(&UDP_ROLES, family);
+            chains.extend([
+                chain(&unknown, None, judge_unknown(family)),
+                chain(&TCP_ROLES.chain(family), None, tcp),
+                chain(&UDP_ROLES.chain(family), None, udp),
+            ]);
+        }
+        chains.extend(IpFamily::ALL.map(|family| TO_NODE.chain(family, Roles::FromClient)));
+        chains.push(chain(RECOVER, None, recover()));
+        chains.push(chain(RECOVER_INPUT, None, recover_input()));
+        chains
     }
-    chains.extend(IpFamily::ALL.map(|family| TO_NODE.chain(family, Roles::FromClient)));
-    chains.push(chain(RECOVER, None, recover()));
-    chains.push(chain(RECOVER_INPUT, None, recover_input()));
-    chains
 }
 
 /// Does in one rule what [`RECORD`] does with most forwarded packets that match `is_allowed`. Their
@@ -259,11 +290,11 @@ fn recover_input() -> Vec<Rule> {
 }
 
 /// The chains that return if policies allow the packet's connection with these roles.
-fn judges(roles: Roles) -> Vec<Chain> {
+fn judges(roles: Roles, logged: &[Expr]) -> Vec<Chain> {
     let mut chains = Vec::new();
     for direction in [EGRESS, INGRESS] {
         let mut denied = vec![rule([jump(RESET_UNKNOWN)])];
-        denied.extend((roles == Roles::FromClient).then(|| rule(logged(DENIED))));
+        denied.extend((roles == Roles::FromClient).then(|| rule(logged.to_vec())));
         denied.push(rule(drop_as(direction.counter)));
         chains.push(chain(&roles.name(direction.denied), None, denied));
         chains.extend(IpFamily::ALL.map(|family| direction.chain(family, roles)));
@@ -275,7 +306,7 @@ fn judges(roles: Roles) -> Vec<Chain> {
     chains
 }
 
-fn judge_as(family: IpFamily, roles: Roles) -> Vec<Expr> {
+pub(super) fn judge_as(family: IpFamily, roles: Roles) -> Vec<Expr> {
     vec![jump(&family.name(&roles.name(JUDGE)))]
 }
 
@@ -317,12 +348,12 @@ fn reset_unknown() -> Vec<Rule> {
     IpFamily::ALL.map(of_family).to_vec()
 }
 
-fn send_reset() -> Vec<Rule> {
+fn send_reset(logged: Vec<Expr>) -> Vec<Rule> {
     let reset = vec![Expr::Count(DENIED_STRAY.to_owned()), Expr::Reset];
     vec![
         // An invalid segment may be a late one of a connection that works.
         rule([has_state(NO_CONNECTION), drop_as(DENIED_STRAY)].concat()),
-        rule(logged(RESET)),
+        rule(logged),
         rule([is_protocol(TCP), reset].concat()),
     ]
 }

@@ -4,14 +4,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use hostnet::nft::{Element, Field, Set, Step};
+use ipnet::IpNet;
 use policy::{ClassId, PortSet, PortSetId, Protocol, Tables, Update};
 
+use super::output::{OF_DOCKER, PUBLIC_PORTS, proxied_pods};
 use super::{
-    AUDIT, EGRESS, EMPTY, Enforced, GENERATION, Generation, HAIRPIN, INGRESS, NETWORKS, OWN_NODE,
-    PEERS, PORTS, PolicyRules, recovery,
+    AUDIT, EGRESS, EMPTY, Enforced, GENERATION, Generation, HAIRPIN, INGRESS, NETWORKS, OTHERS,
+    OWN_NODE, PEERS, PORTS, PolicyRules, recovery,
 };
 use crate::rules::installed_tables::replace_elements;
-use crate::rules::{IpFamily, SCTP, TCP, UDP, octets, set};
+use crate::rules::{IpFamily, SCTP, TCP, UDP, address_set, octets, set};
 
 /// A key of four numbers. The program `nft` crashes if such a key begins with the result of another
 /// lookup, or has ranges and several fields.
@@ -79,11 +81,35 @@ pub(super) fn all(enforced: &Enforced, generation: Generation) -> Vec<Set> {
         ranges: true,
         ..map(PORTS, &WIDE, ports.collect())
     });
+    sets.extend(of_docker(enforced));
     sets.push(map(EMPTY, &WIDE, BTreeSet::new()));
     sets.extend(recovery::sets());
     // No rule uses it. The next router reads it.
     let current = Element::from(generation.0.to_be_bytes().to_vec());
     sets.push(set(GENERATION, &[Field::Ipv4], BTreeSet::from([current])));
+    sets
+}
+
+/// Those for Docker's containers, if there are any.
+fn of_docker(enforced: &Enforced) -> Vec<Set> {
+    let (verdicts, mut sets) = (&enforced.verdicts, Vec::new());
+    let others = enforced.pods.iter().flat_map(|pod| &pod.other_addresses);
+    let others: BTreeSet<_> = others.map(IpNet::addr).collect();
+    if !others.is_empty() {
+        sets.extend(IpFamily::ALL.map(|family| address_set(family, OTHERS, &others)));
+    }
+    let pods = proxied_pods(enforced);
+    if !pods.is_empty() {
+        sets.extend(IpFamily::ALL.map(|family| address_set(family, OF_DOCKER, &pods)));
+        let profiles: BTreeSet<_> = pods.iter().map(|pod| verdicts.ingress.pods[pod]).collect();
+        let ports = profiles
+            .into_iter()
+            .flat_map(|profile| port_ranges(PortSetId(profile.0), &verdicts.open_to_all(profile)));
+        sets.push(Set {
+            ranges: true,
+            ..map(PUBLIC_PORTS, &WIDE, ports.collect())
+        });
+    }
     sets
 }
 

@@ -186,8 +186,7 @@ fn file_and_journal_equal_a_new_file_after_each_event() {
             for _ in 0..=seed % 3 {
                 random_event(&mut policies, &mut others, &mut random);
             }
-            let manifests = (policies.revision != revision)
-                .then(|| policies.manifests.values().cloned().collect());
+            let manifests = (policies.revision != revision).then(|| policies.saved());
             journal.extend(
                 policies
                     .inventory

@@ -92,6 +92,7 @@ fn policies() -> impl Strategy<Value = AllPolicies> {
             false => (rules, Vec::new()),
         };
         ClusterPolicy {
+            kind: "ClusterNetworkPolicy",
             name: "policy".to_owned(),
             tier: Tier::Admin,
             priority: 0,
