@@ -18,6 +18,9 @@ use crate::underlay::{PUBLIC, Shape};
 use crate::values::Keeps;
 
 const PACE: Duration = Duration::from_millis(20);
+/// The ports on a flow's way that weft 0.4 has left without a `clsact`. Adding it to one drops the
+/// packets of about a millisecond.
+const NEW_QDISCS: usize = 2;
 /// Keeps TCP from waiting much longer than an outage lasts. Kernels before 6.15 lack the limit.
 const NO_BACKOFF: &str = "sysctl -qe net.ipv4.tcp_rto_max_ms=1000 net.ipv4.tcp_retries2=200";
 
@@ -25,11 +28,14 @@ const NO_BACKOFF: &str = "sysctl -qe net.ipv4.tcp_rto_max_ms=1000 net.ipv4.tcp_r
 pub(crate) fn through_event(cluster: &mut Cluster) -> Result<()> {
     let event = cluster.case.event;
     let most_lost = match event.keeps {
-        keeps if keeps >= Keeps::Packets && cluster.carrier().is_kernel() => 0,
+        keeps if keeps >= Keeps::Packets && cluster.carrier().is_kernel() => {
+            let is_update = ["update", "last_release"].contains(&event.name);
+            NEW_QDISCS * usize::from(is_update && cluster.case.settings.guarded)
+        }
         Keeps::Forwarded(most) => most,
-        Keeps::Connections | Keeps::Denials | Keeps::Packets => usize::MAX,
+        Keeps::Denials | Keeps::Packets => usize::MAX,
     };
-    let is_denied = event.keeps >= Keeps::Denials && cluster.case.settings.guarded;
+    let is_denied = cluster.case.settings.guarded;
     shell(&cluster.client().netns, NO_BACKOFF)?;
     let flows = cluster.families().map(|family| Flow::open(cluster, family));
     let mut flows = flows.collect::<Result<Vec<_>>>()?;

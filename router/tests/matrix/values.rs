@@ -57,7 +57,7 @@ pub(crate) const EVENTS: &[Event] = &[
     Event { name: "kill",         happen: kill,         keeps: Keeps::Packets },
     Event { name: "pause",        happen: pause,        keeps: Keeps::Packets },
     Event { name: "starve",       happen: starve,       keeps: Keeps::Packets },
-    Event { name: "flush",        happen: flush,        keeps: Keeps::Connections },
+    Event { name: "flush",        happen: flush,        keeps: Keeps::Denials },
     Event { name: "last_release", happen: last_release, keeps: Keeps::Packets },
     Event { name: "conntrack",    happen: conntrack,    keeps: Keeps::Packets },
     Event { name: "outage",       happen: outage,       keeps: Keeps::Denials },
@@ -202,9 +202,7 @@ pub(crate) struct Event {
 /// What holds during an event. Each level includes those before it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Keeps {
-    /// Open connections survive.
-    Connections,
-    /// A denied client stays denied.
+    /// Open connections survive, and a denied client stays denied.
     Denials,
     /// No packet that the kernel carries is lost.
     Packets,

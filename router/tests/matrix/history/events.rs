@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use hostnet::netns::NetNs;
+use hostnet::stamp::STAMP;
 use lab::inside::shell;
 use nix::sys::signal::{self, Signal};
 use nix::unistd::Pid;
@@ -40,6 +41,9 @@ pub(super) const KINDS: &[Kind] = &[
     Kind { name: "mtu_dip",      happen: mtu_dip,      weight: 3, nodes: ANY,     lasts: true,  target: Target::Network },
     Kind { name: "flap",         happen: flap,         weight: 3, nodes: ANY,     lasts: true,  target: Target::Network },
     Kind { name: "flush",        happen: flush,        weight: 3, nodes: ANY,     lasts: false, target: Target::Network },
+    Kind { name: "flush_start",  happen: flush_start,  weight: 3, nodes: ANY,     lasts: true,  target: Target::Router },
+    Kind { name: "marks",        happen: marks,        weight: 2, nodes: ANY,     lasts: true,  target: Target::Network },
+    Kind { name: "break_file",   happen: break_file,   weight: 3, nodes: SERVING, lasts: true,  target: Target::Network },
     Kind { name: "nat_forgets",  happen: nat_forgets,  weight: 4, nodes: JOINERS, lasts: false, target: Target::Network },
     Kind { name: "nat_reboots",  happen: nat_reboots,  weight: 5, nodes: JOINERS, lasts: true,  target: Target::Network },
 ];
@@ -47,8 +51,12 @@ pub(super) const KINDS: &[Kind] = &[
 const ANY: &[usize] = &[THIRD, CLIENTS, SERVERS];
 /// The nodes that have the third one's address in `--peer`.
 const JOINERS: &[usize] = &[CLIENTS, SERVERS];
-/// Time for a running router to restore its nftables rules.
-const RESTORE_GRACE_PERIOD: Duration = Duration::from_secs(5);
+/// The node that has the pod with a policy.
+const SERVING: &[usize] = &[SERVERS];
+/// The pauses between the flushes of one start, in milliseconds.
+const START_PAUSES: [u64; 6] = [0, 20, 40, 80, 160, 320];
+/// What [`break_file`] appends.
+const TYPO: &str = "\n\t[";
 /// Time for the last router of a rollout to begin encrypting.
 const ENCRYPTION_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
@@ -330,12 +338,57 @@ fn set_link(history: &History, event: &Event, change: &str) -> Result<()> {
 
 fn flush(history: &History, event: &Event) -> Result<()> {
     let machine = &history.machines[event.node];
-    machine.pending_flushes.fetch_add(1, Relaxed);
-    machine.shell("nft flush ruleset")?;
-    let _operator = lock(&machine.operator);
-    sleep(RESTORE_GRACE_PERIOD);
-    machine.pending_flushes.fetch_sub(1, Relaxed);
-    Ok(())
+    machine.shell("nft flush ruleset").map(drop)
+}
+
+/// Flushes the rules of a stopped router, and several times while it starts.
+fn flush_start(history: &History, event: &Event) -> Result<()> {
+    let signal = [Signal::SIGTERM, Signal::SIGKILL][usize::from(event.variant)];
+    history.stop(event.node, signal)?;
+    flush(history, event)?;
+    sleep(event.span);
+    history.start(event.node)?;
+    START_PAUSES.into_iter().try_for_each(|pause| {
+        sleep(Duration::from_millis(pause));
+        flush(history, event)
+    })
+}
+
+/// Another program overwrites the mark of each packet, in the variant with weft's stamp.
+fn marks(history: &History, event: &Event) -> Result<()> {
+    let mark = if event.variant { STAMP } else { 0 };
+    let chains = ["prerouting", "forward", "output", "postrouting"].map(|hook| {
+        format!("chain {hook} {{ type filter hook {hook} priority 50; meta mark set {mark}; }};")
+    });
+    let (machine, table) = (
+        &history.machines[event.node],
+        format!("inet event{}", event.index),
+    );
+    machine.shell(&format!("nft 'table {table} {{ {} }}'", chains.concat()))?;
+    sleep(event.span);
+    // A flush or a reboot may have deleted it.
+    machine
+        .shell(&format!("nft 'add table {table}; delete table {table}'"))
+        .map(drop)
+}
+
+/// The policies' files, which all nodes share, are no YAML for a while.
+fn break_file(history: &History, event: &Event) -> Result<()> {
+    let edit = |change: fn(String) -> String| -> Result<()> {
+        let cluster = lock(&history.cluster);
+        let directory = cluster.world.layout().policies();
+        for file in fs::read_dir(&directory).into_iter().flatten() {
+            let (path, draft) = (file?.path(), directory.join(".draft"));
+            if path != draft {
+                fs::write(&draft, change(fs::read_to_string(&path)?))?;
+                fs::rename(draft, path)?;
+            }
+        }
+        Ok(())
+    };
+    edit(|text| text + TYPO)?;
+    sleep(event.span);
+    edit(|text| text.replacen(TYPO, "", 1))
 }
 
 fn nat_forgets(history: &History, event: &Event) -> Result<()> {

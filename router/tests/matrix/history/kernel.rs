@@ -8,13 +8,15 @@ use serde_json::Value;
 use super::{History, lock};
 
 /// An interface can vanish while this runs. One that is down shows `noop` only if it was never up.
+/// The shortcut is a filter with the priority 65001, instead of tcx, on each port that has ever needed
+/// the stamp.
 const DUMP: &str = r#"set +e; {
     ip -o link; ip -o address; bridge -d -o link
     for family in -4 -6; do ip $family rule | sed "s/^/rule$family /"; ip -o $family route show table all; done
     ip neighbour show nud permanent; ip neighbour show proxy
     bridge fdb | grep -E 'permanent|static' | grep -Ev '^(33:33|01:00:5e)'
     for device in $(tc qdisc | awk '/clsact|ingress/ { print $5 }'); do for hook in ingress egress; do
-        tc filter show dev $device $hook | grep -q bpf && echo "bpf $device $hook"
+        tc filter show dev $device $hook | grep -v 'pref 65001' | grep -q bpf && echo "bpf $device $hook"
     done; done
     grep -s . /proc/sys/net/ipv?/conf/{all,eth0,weft}/{forwarding,rp_filter,proxy_arp,accept_ra}
 } | sed -E '/fe80::/d; s/^[0-9]+: //; s/qdisc noop/qdisc noqueue/

@@ -29,8 +29,6 @@ pub(super) struct Machine {
     pub(super) is_disturbed: AtomicBool,
     /// Crashes that events have caused.
     pub(super) crashes: AtomicUsize,
-    /// Flushes after which the router may not have restored its rules yet.
-    pub(super) pending_flushes: AtomicUsize,
     /// Each start truncates the log file.
     earlier_logs: Mutex<String>,
 }
@@ -79,7 +77,6 @@ impl Machine {
             card: Mutex::new(card),
             is_disturbed: AtomicBool::default(),
             crashes: AtomicUsize::default(),
-            pending_flushes: AtomicUsize::default(),
             earlier_logs: Mutex::default(),
         })
     }

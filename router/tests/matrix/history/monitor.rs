@@ -17,7 +17,7 @@ use nix::sys::socket::{setsockopt, sockopt};
 
 use super::story::Finding;
 use super::{History, OUTSIDE, lock};
-use crate::cluster::{Cluster, SERVERS, THIRD, address};
+use crate::cluster::{Cluster, THIRD, address};
 use crate::probe::{Ends, MARK, capture, carries};
 use crate::values::Carrier;
 
@@ -218,12 +218,8 @@ impl History {
             while let Ok((len, source)) = end.server.recv_from(&mut buffer) {
                 let [round, kind, from, to] = header(&buffer);
                 if self.is_denied(from, &end) {
-                    if self.machines[SERVERS].pending_flushes.load(Relaxed) == 0 {
-                        self.story.report(
-                            Finding::Denied,
-                            &format!("{kind} {from} {to} from {source}"),
-                        );
-                    }
+                    let datagram = format!("{kind} {from} {to} from {source}");
+                    self.story.report(Finding::Denied, &datagram);
                 } else if to == "group" {
                     self.monitor
                         .record(round, format!("{kind} {from} {}", end.name()));
