@@ -74,6 +74,9 @@ pub struct Snapshot {
     addresses: [BTreeSet<IpAddr>; 2],
     egress: EgressOffer,
     has_policies: bool,
+    /// See [`Peer::question`], and the peers that have answered.
+    question: Option<u64>,
+    answered: Arc<BTreeSet<PeerId>>,
     /// The pods on this node.
     pods: BTreeMap<AttachmentRef, Arc<OwnPod>>,
     /// The last ones that were removed, the latest first, and the number of all.
@@ -142,6 +145,8 @@ impl Snapshot {
             addresses: <[_; 2]>::default(),
             egress: EgressOffer::new(),
             has_policies: false,
+            question: None,
+            answered: Arc::default(),
             pods: BTreeMap::new(),
             removed: Default::default(),
             services: Arc::default(),
@@ -336,6 +341,7 @@ impl Snapshot {
                     .map(|pod| Announcement::pod(&pod, Vec::new())),
             )
             .chain([node])
+            .chain(self.question.map(Announcement::Question))
             .chain(services.cloned().map(Announcement::Service));
         all.map(|record| record.encode()).collect()
     }

@@ -570,14 +570,6 @@ impl Announcements {
         self.timers.bring_forward(Timer::Ask(id), at);
     }
 
-    /// The reachable peers whose current records are not known yet.
-    #[cfg(test)]
-    fn unknown(&self) -> impl Iterator<Item = &PeerName> {
-        let peers = self.peers.values();
-        let unknown = peers.filter(|peer| peer.presence == Presence::Reachable && !peer.is_current);
-        unknown.map(|peer| &peer.name)
-    }
-
     /// The number of peers whose records were dropped because the table was full.
     pub(crate) const fn evicted(&self) -> u64 {
         self.evicted

@@ -470,7 +470,7 @@ impl Base {
     }
 
     fn rules(&self, facts: &Facts, attachments: &Attachments) -> PacketRules {
-        let pods = attachments.iter();
+        let pods = attachments.iter().filter(|(_, entry)| !entry.is_held());
         let pods = pods.filter_map(|(of, entry)| Some((of.clone(), entry.interface(of)?)));
         let seals = facts.has_password && self.settings.encryption != Some(false);
         PacketRules::new(

@@ -60,6 +60,12 @@ impl Outlets {
         match channel {
             super::questions::SURVEYS => self.surveys.gossip(from, name, channel, bytes),
             super::questions::TRACES => self.traces.gossip(from, name, channel, bytes),
+            super::questions::ANSWERS => {
+                if let Some(inventory) = &self.inventory {
+                    inventory.answered(from, &bytes);
+                }
+                true
+            }
             _ => self.tests.gossip(from, name, channel, bytes),
         }
     }

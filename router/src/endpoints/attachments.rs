@@ -113,8 +113,9 @@ impl Entry {
         self.names.clear();
     }
 
-    pub(super) fn is_held(&self) -> bool {
-        self.labels.contains_key(UNKNOWN)
+    /// Whether it waits behind the gate.
+    pub fn is_held(&self) -> bool {
+        self.labels.contains_key(UNKNOWN) && self.docker_port.is_some()
     }
 
     /// The pod; `None` if the interface is not on the bridge, or is the router's own.

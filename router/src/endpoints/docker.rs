@@ -71,9 +71,9 @@ impl Endpoints {
         self.replace_docker(entries.collect()).await
     }
 
-    /// See [`Enforcement::set_docker`](crate::policies::enforcement::Enforcement::set_docker).
+    /// See [`Enforcement::set_dockerd`](crate::policies::enforcement::Enforcement::set_dockerd).
     pub fn set_dockerd(&self, dockerd: Dockerd) {
-        self.enforcement.set_docker(dockerd);
+        self.enforcement.set_dockerd(dockerd);
     }
 
     /// Allocates the address that a container has from `--ip`, outside of Docker's own.
@@ -161,6 +161,12 @@ impl Endpoints {
         waiting
     }
 
+    /// Finds the lasting obstacles before a container is announced.
+    async fn check_ready(&self, pod: &PodRef) -> Result<(), ApiError> {
+        self.enforcement.check_ready(pod)?;
+        self.egress.admit(pod).await
+    }
+
     /// A container that cannot be admitted is [held](Entry::hold), and stays behind the gate.
     async fn record_docker(&self, mut entries: BTreeMap<AttachmentRef, Entry>) -> Option<String> {
         let (before, mut waiting) = (self.attachments.lock().of_docker(), None);
@@ -175,7 +181,7 @@ impl Endpoints {
         };
         for (attachment, entry) in &mut entries {
             if let Some(pod) = entry.pod.clone().filter(|_| is_new(attachment, entry))
-                && let Err(error) = self.enforcement.check_ready(&pod)
+                && let Err(error) = self.check_ready(&pod).await
             {
                 hold(entry, &pod, error);
             }
@@ -223,6 +229,10 @@ impl Endpoints {
                 && is_new(&attachment, entry)
             {
                 hold(entry, &pod.pod, error);
+                if let Some(held) = entry.pod_of(&attachment) {
+                    self.inventory
+                        .update(|all| all.add_pod(attachment.clone(), held));
+                }
             }
             match entry.is_held() {
                 true => self.rules.remove(attachment).await,

@@ -18,6 +18,8 @@ pub(super) enum Announcement {
     Pod(AnnouncedPod),
     /// A Compose service that has a container on it, which need not run.
     Service(super::ComposeService),
+    /// A number that nodes with policies return once they enforce these records.
+    Question(u64),
 }
 
 #[derive(Debug, Serialize, Deserialize)]

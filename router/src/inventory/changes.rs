@@ -71,6 +71,7 @@ impl Snapshot {
             || self.addresses != earlier.addresses
             || self.egress != earlier.egress
             || self.has_policies != earlier.has_policies
+            || self.question != earlier.question
             || !Arc::ptr_eq(&self.nodes, &earlier.nodes)
     }
 

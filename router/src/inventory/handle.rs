@@ -89,7 +89,7 @@ impl Inventory {
     /// Another node has announced its pods. Returns at once: the caller drives the links, too.
     pub fn announced(&self, id: PeerId, name: PeerName, records: Vec<Record>) {
         let mut news = self.news.lock();
-        news.retain(|(earlier, _)| *earlier != id);
+        news.retain(|(earlier, news)| *earlier != id || matches!(news, News::Answer(_)));
         news.push((id, News::Announced(name, records)));
         self.notify();
     }
@@ -98,6 +98,14 @@ impl Inventory {
     pub fn away(&self, id: PeerId) {
         self.news.lock().push((id, News::Away));
         self.notify();
+    }
+
+    /// Another node has sent a message on the channel of answers. Returns at once, too.
+    pub fn answered(&self, id: PeerId, message: &[u8]) {
+        if let Some(number) = message.first_chunk().copied().map(u64::from_be_bytes) {
+            self.news.lock().push((id, News::Answer(number)));
+            self.notify();
+        }
     }
 
     fn lock(&self) -> MutexGuard<'_, Arc<Snapshot>> {

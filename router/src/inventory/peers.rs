@@ -26,6 +26,8 @@ pub enum News {
     Announced(PeerName, Vec<Record>),
     /// Its router is away until it announces again.
     Away,
+    /// It enforces the announcement of this node that had this question.
+    Answer(u64),
 }
 
 /// What another node has announced.
@@ -43,6 +45,8 @@ pub struct Peer {
     pub egress: Option<super::EgressOffer>,
     /// Whether it has said that it has network policies.
     pub has_policies: bool,
+    /// The number that it wants back once its pods are enforced. It is not saved.
+    pub question: Option<u64>,
     /// Its pods.
     pub pods: Vec<Arc<Pod>>,
     /// A hash of each pod's record, so that an unchanged one is not parsed or stored again. Empty if
@@ -121,8 +125,28 @@ impl Snapshot {
                         self.drop_stale(addresses);
                     }
                 }
+                News::Answer(number) if self.question == Some(number) => {
+                    Arc::make_mut(&mut self.answered).insert(id);
+                }
+                News::Answer(_) => {}
             }
         }
+    }
+
+    /// This node's [question](Peer::question).
+    pub const fn question(&self) -> Option<u64> {
+        self.question
+    }
+
+    /// Asks another question. Returns true, for [`Inventory::update`](super::Inventory::update).
+    pub fn set_question(&mut self, question: Option<u64>) -> bool {
+        (self.question, self.answered) = (question, Arc::default());
+        true
+    }
+
+    /// Whether a node has answered this question of this node.
+    pub fn has_answered(&self, id: PeerId, question: u64) -> bool {
+        self.question == Some(question) && self.answered.contains(&id)
     }
 
     /// The other nodes whose announcements are known.
@@ -227,6 +251,7 @@ impl Snapshot {
             addresses: <[_; 2]>::default(),
             egress: None,
             has_policies: false,
+            question: None,
             pods: Vec::new(),
             hashes: Vec::new(),
             names: NodeNames::default(),
@@ -259,6 +284,10 @@ impl Snapshot {
                     }
                     Some(Announcement::Service(service)) => {
                         peer.services.push(service);
+                        continue;
+                    }
+                    Some(Announcement::Question(number)) => {
+                        peer.question = Some(number);
                         continue;
                     }
                     None => continue,

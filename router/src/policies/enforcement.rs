@@ -32,16 +32,16 @@ use wire::{PeerName, Trouble};
 
 use crate::conditions::Conditions;
 use crate::host::Dockerd;
-use crate::inventory::Inventory;
+use crate::inventory::{Inventory, Snapshot};
 use crate::policies::Policies;
 use crate::policies::compiled::Compiled;
 use crate::policies::keeper::PolicyKeeper;
 use crate::policies::lookups::Lookups;
-use crate::policies::reuse::Reuse;
+use crate::policies::reuse::{Reuse, Separated};
 use crate::policies::rules::{Enforced, PolicyRules};
 use crate::rules::installed_tables::lacks_bridge_tables;
 use crate::settings::{DockerChoice, Settings};
-use crate::shared::Shared;
+use crate::shared::{Shared, random};
 use crate::shortcuts::Shortcut;
 use crate::state::StateFile;
 
@@ -129,7 +129,9 @@ impl Enforcement {
         let has_policies = settings.network_policy && policies.manifests().policies() > 0;
         inventory.update(|all| all.set_has_policies(has_policies));
         // The peers know the pods that have ended meanwhile, too.
-        let mut reuse = Reuse::new(StateFile::Absences.load(&settings.state_dir));
+        let absences = StateFile::Absences.load(&settings.state_dir);
+        let random = random::number().unwrap_or_default();
+        let mut reuse = Reuse::new(absences, settings.fixed_subnet(), random);
         reuse.follow(&inventory.snapshot(), Instant::now());
         let (lookups, learner) = lookups::load(settings);
         let rules = PolicyRules {
@@ -209,7 +211,7 @@ impl Enforcement {
     }
 
     /// Says which process Docker runs in now.
-    pub fn set_docker(&self, dockerd: Dockerd) {
+    pub fn set_dockerd(&self, dockerd: Dockerd) {
         let group = self.is_on().then(|| recognisable_group(dockerd)).flatten();
         if std::mem::replace(&mut *self.docker_group.lock(), group) != group {
             self.inventory.notify();
@@ -450,10 +452,10 @@ impl Enforcement {
             return Ok(());
         }
         let (inventory, last) = (self.inventory.snapshot(), self.compiled.lock().take());
-        let separated = self.reuse.lock().follow(&inventory, Instant::now());
+        let (separated, is_lasting) = self.separate(&inventory);
         let mut wanted = Enforced {
             pods: inventory.interfaces().cloned().collect(),
-            is_guarded: !self.guards.lock().is_empty() || !separated.is_empty(),
+            is_guarded: !self.guards.lock().is_empty() || is_lasting,
             separated,
             docker_group: *self.docker_group.lock(),
             ..Enforced::default()
@@ -488,6 +490,17 @@ impl Enforcement {
         keeper.check_complete()?;
         *self.enforced.lock() = Some(change);
         Ok(())
+    }
+
+    /// The reused addresses, and whether a node is late to learn of one.
+    fn separate(&self, inventory: &Arc<Snapshot>) -> (Vec<Separated>, bool) {
+        let mut reuse = self.reuse.lock();
+        let separated = reuse.follow(inventory, Instant::now());
+        if reuse.question() != inventory.question() {
+            self.inventory
+                .update(|all| all.set_question(reuse.question()));
+        }
+        (separated, reuse.example.is_some())
     }
 
     /// Gives the bridge's ports the filters of the stamp. Returns whether some are left for later.

@@ -1,6 +1,7 @@
 //! Keeps the network policies: reads them, announces this node's pods, and brings the kernel's
 //! rules up to date. Each has its own task, so that a slow disk delays no rule.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,7 +11,7 @@ use hostnet::errors::ResultExt as _;
 use hostnet::{LinkEvents, sysctl};
 use tokio::sync::watch;
 use tokio::time::Instant;
-use wire::Trouble;
+use wire::{PeerId, Trouble};
 
 use super::enforcement::{Enforcement, LookupUpkeep, Progress};
 use super::files::PolicyFiles;
@@ -18,6 +19,7 @@ use super::records::Records;
 use crate::conditions::Conditions;
 use crate::driver::NodeHandle;
 use crate::driver::forwarder::Forwarder;
+use crate::driver::questions::ANSWERS;
 use crate::inventory::{Inventory, Snapshot};
 use crate::reconcile::{Finding, Findings, RARELY, Reconciler, Source, Tasks, changed, found};
 use crate::rules::packet_rules::SLOW_COMMIT;
@@ -59,6 +61,7 @@ pub(crate) fn follow(
         progress: enforcement.follow_progress(),
         announced: None,
         left_out: 0,
+        answered: (BTreeMap::new(), Instant::now()),
     });
     tasks.keep(Meeting {
         enforcement: enforcement.clone(),
@@ -128,6 +131,27 @@ struct Enforcer {
     /// The inventory of the last run that could announce, and the number of pods that did not fit.
     announced: Option<Arc<Snapshot>>,
     left_out: usize,
+    /// The open questions of other nodes, and when they were last answered.
+    answered: (BTreeMap<PeerId, u64>, Instant),
+}
+
+impl Enforcer {
+    /// Tells the nodes that ask that the kernel has this inventory. An answer may be lost, so it is
+    /// repeated until the question is withdrawn.
+    async fn answer(&mut self, enforced: &Snapshot) {
+        let askers = enforced.peers().filter(|(_, peer)| !peer.is_away);
+        let open = askers.filter_map(|(id, peer)| Some((id, peer.question?)));
+        let (open, (last, at)) = (open.collect::<BTreeMap<_, _>>(), &self.answered);
+        if open == *last && at.elapsed() < INTERVAL / 2 {
+            return;
+        }
+        for (id, number) in &open {
+            let answer = number.to_be_bytes().into();
+            let sent = self.node.gossip(Some(*id), ANSWERS, answer).await;
+            sent.ignore("eight bytes fit");
+        }
+        self.answered = (open, Instant::now());
+    }
 }
 
 impl Reconciler for Enforcer {
@@ -135,7 +159,10 @@ impl Reconciler for Enforcer {
     const WAITS: Duration = SLOW_COMMIT;
 
     fn interval(&self) -> Duration {
-        RARELY
+        match self.answered.0.is_empty() {
+            true => RARELY,
+            false => INTERVAL,
+        }
     }
 
     async fn woken(&mut self) {
@@ -146,7 +173,7 @@ impl Reconciler for Enforcer {
     }
 
     async fn run(&mut self) -> Findings {
-        let enforcement = &self.enforcement;
+        let enforcement = self.enforcement.clone();
         let has_policies = enforcement.policies().is_some_and(|count| count > 0);
         self.inventory
             .update(|all| all.set_has_policies(has_policies));
@@ -161,10 +188,12 @@ impl Reconciler for Enforcer {
             }
         }
         let left_out = self.left_out;
-        enforcement
-            .enforce()
-            .await
-            .ignore("the condition says why it failed");
+        let inventory = self.inventory.snapshot();
+        let is_judging = has_policies && enforcement.progress() > Progress::Reading;
+        // The condition says why it fails.
+        if enforcement.enforce().await.is_ok() && is_judging {
+            self.answer(&inventory).await;
+        }
         let left_out = (left_out > 0).then(|| {
             format!(
                 "network policies of other nodes do not know {left_out} pods of this one: a node can announce \

@@ -236,9 +236,9 @@ impl PolicyKeeper {
             sets: Vec::new(),
             chains: Vec::new(),
         });
-        match self.is_guarded {
-            Some(true) => self.stamped(empty, &self.separated),
-            Some(false) | None => empty,
+        match self.is_guarded == Some(true) || !self.separated.is_empty() {
+            true => self.stamped(empty, &self.separated),
+            false => empty,
         }
     }
 

@@ -104,6 +104,10 @@ impl Follower<'_> {
                 }
             }
             // An API server that has just started may not know its own types yet.
+            if group != GROUP {
+                tokio::time::sleep(PAUSES[1]).await;
+                continue;
+            }
             if was_missing {
                 self.replace(kind, &BTreeSet::new());
             }

@@ -118,10 +118,7 @@ impl RuleSettings {
         containers: ContainerRules,
         pods: impl Iterator<Item = &'a PodInterface>,
     ) -> Table {
-        let (share, mut table) = (
-            containers.docker,
-            docker_gate(&self.bridge, self.ranges.ring()),
-        );
+        let share = containers.docker;
         let mut ports = set(ADMITTED, &[Field::Interface], [].into());
         let mut addresses = set(ADDRESSES, &[Field::Interface, Field::Ipv4], [].into());
         for pod in pods.filter(|pod| is_docker_port(&pod.veth) && share.addresses().is_some()) {
@@ -174,7 +171,10 @@ impl RuleSettings {
                 advertises.collect(),
             ),
         ];
-        table.chains.retain(|_| containers.is_gated);
+        let mut table = docker_gate(&self.bridge, self.ranges.ring());
+        if !containers.is_gated {
+            table.chains.clear();
+        }
         if share != DockerShare::NoNetwork {
             table.chains.extend(chains);
         }

@@ -12,7 +12,7 @@ use hostnet::nft::{
     Base, Chain, Expr, Family, HookPoint, Meta, Nft, NftError, Observed, Table, padded,
 };
 use hostnet::stamp::STAMP;
-use hostnet::tc::FilterQdisc;
+use hostnet::tc::{FilterQdisc, Hook};
 use hostnet::{Netlink, NetlinkError};
 use wire::Mac;
 
@@ -149,7 +149,10 @@ impl Filters {
                 && port.name.starts_with(VETH_PREFIX)
             {
                 let since = known.get(&port.index).copied().unwrap_or_else(Instant::now);
-                if since.elapsed() < PLUGINS_DONE {
+                // The plugin's last step is a filter in the qdisc `ingress`.
+                let is_limited =
+                    qdisc.is_some() && !netlink.filters(port.index, Hook::Ingress)?.is_empty();
+                if since.elapsed() < PLUGINS_DONE && !is_limited {
                     starting.insert(port.index, since);
                     continue;
                 }

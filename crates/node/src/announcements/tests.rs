@@ -426,3 +426,12 @@ fn a_late_node_asks_less_often() {
     let late = questions(Slowdown::for_delay(S(1)));
     assert!(late > 0 && 2 * late <= questions(Slowdown::NONE), "{late}");
 }
+
+impl Announcements {
+    /// The reachable peers whose current records are not known yet.
+    fn unknown(&self) -> impl Iterator<Item = &PeerName> {
+        let peers = self.peers.values();
+        let unknown = peers.filter(|peer| peer.presence == Presence::Reachable && !peer.is_current);
+        unknown.map(|peer| &peer.name)
+    }
+}

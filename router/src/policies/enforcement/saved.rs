@@ -55,13 +55,14 @@ pub(super) fn load(state_dir: &Path, policies: &mut Policies) -> bool {
     restored == Some(true)
 }
 
+/// If that cannot be read, they count as present, so that they are not removed.
 fn has_filters(bridge: &str) -> bool {
     let read = || -> Result<_, NetlinkError> {
         let mut netlink = Netlink::open()?;
         let bridge = netlink.link(bridge)?;
         bridge.map_or(Ok(false), |link| netlink.needs_stamp(&link, link.index))
     };
-    read().unwrap_or(false)
+    read().unwrap_or(true)
 }
 
 impl Enforcement {

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use lab::world::World;
-use nix::sys::signal::Signal::SIGTERM;
+use nix::sys::signal::Signal::{SIGCONT, SIGSTOP, SIGTERM};
 use serde_json::json;
 
 use super::{Policies, await_rules};
@@ -70,32 +70,60 @@ fn deleted_rules_close_the_pods_until_a_router_restores_them() {
     });
 }
 
-#[test]
-#[ignore = "needs namespaces: .ci/run"]
-fn reused_address_is_kept_from_a_node_whose_router_is_away() {
-    let policies = Policies::new();
+/// A trusted pod of the first node, which the kernel carries to the server on the second.
+fn with_trusted_pod(policies: &Policies) -> (World, PodNs, IpAddr) {
     let trusted = "{namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: trusted}}}";
     let spec = format!(
         "{{podSelector: {{matchLabels: {{name: node2-pod1}}}}, ingress: [{{from: [{trusted}]}}]}}"
     );
     policies.apply("server", &spec);
     let args = [&policies.args()[..], &["--ipam-hold-down", "1s"]].concat();
-    let mut world = cluster(2, 2, &args);
-    let [server, open] = [2, 3].map(|pod| v4(&world.pods[pod]));
-    let (former, guest) = (PodNs::new(), PodNs::new());
+    let (world, former) = (cluster(2, 2, &args), PodNs::new());
+    let server = v4(&world.pods[2]);
     let address = call(&world, "ADD", &former, "trusted", "").unwrap();
     eventually("the trusted pod is served by the kernel", || {
         world.nodes.iter().all(uses_kernel) && pings_soon(&former.netns, server, 56)
     });
+    (world, former, address)
+}
 
-    world.end_router(1, SIGTERM).unwrap();
-    assert!(pings_soon(&former.netns, server, 56));
-    call(&world, "DEL", &former, "trusted", "");
-    let denied = Forbidden::sources(&world.pods[2].netns, [address]);
+/// Gives the trusted pod's address to another one. Returns that, and a counter of its packets.
+fn replace(world: &World, former: &PodNs, address: IpAddr) -> (PodNs, Forbidden) {
+    call(world, "DEL", former, "trusted", "");
+    let (guest, denied) = (
+        PodNs::new(),
+        Forbidden::sources(&world.pods[2].netns, [address]),
+    );
     eventually("another pod gets the address", || {
-        call(&world, "ADD", &guest, "guest", &format!(";IP={address}")) == Some(address)
+        call(world, "ADD", &guest, "guest", &format!(";IP={address}")) == Some(address)
     });
     assert_blocked(&guest.netns, &world.pods[2]);
+    (guest, denied)
+}
+
+#[test]
+#[ignore = "needs namespaces: .ci/run"]
+fn reused_address_is_kept_from_a_node_whose_router_hangs() {
+    let policies = Policies::new();
+    let (world, former, address) = with_trusted_pod(&policies);
+    world.signal_router(1, SIGSTOP).unwrap();
+    let (guest, denied) = replace(&world, &former, address);
+    world.signal_router(1, SIGCONT).unwrap();
+    let open = v4(&world.pods[3]);
+    eventually("the separation ends", || pings_soon(&guest.netns, open, 56));
+    assert_blocked(&guest.netns, &world.pods[2]);
+    denied.assert_none();
+}
+
+#[test]
+#[ignore = "needs namespaces: .ci/run"]
+fn reused_address_is_kept_from_a_node_whose_router_is_away() {
+    let policies = Policies::new();
+    let (mut world, former, address) = with_trusted_pod(&policies);
+    let [server, open] = [2, 3].map(|pod| v4(&world.pods[pod]));
+    world.end_router(1, SIGTERM).unwrap();
+    assert!(pings_soon(&former.netns, server, 56));
+    let (guest, denied) = replace(&world, &former, address);
     assert!(pings_soon(&world.pods[0].netns, open, 56), "others go on");
     restart(&mut world, 0, |_| ());
     assert_blocked(&guest.netns, &world.pods[2]);
@@ -130,4 +158,37 @@ fn broken_file_affects_only_what_it_defines() {
     assert_eq!(found, [Some(false), None, Some(true)]);
     policies.apply_in("new", "new", CLOSED);
     eventually("the pod starts", || is_open("new") == Some(false));
+}
+
+#[test]
+#[ignore = "needs namespaces: .ci/run"]
+fn pod_with_a_bandwidth_limit_gets_its_filter_and_keeps_its_limit() {
+    let policies = Policies::new();
+    policies.apply("server", "{podSelector: {matchLabels: {name: node1-pod1}}}");
+    let world = cluster(1, 2, &policies.args());
+    let (node, pod) = (&world.nodes[0], PodNs::new());
+    await_rules(&node.netns);
+    let limits = json!({"bandwidth": {"egressRate": 100_000_000, "egressBurst": 10_000_000}});
+    let mut result = None;
+    for kind in ["weft-cni", "bandwidth"] {
+        let config = json!({
+            "type": kind, "socket": node.layout.socket,
+            "capabilities": {"bandwidth": true}, "runtimeConfig": limits,
+        });
+        let added = pod.call(&node.netns, "ADD", &config, result.as_ref());
+        result = Some(added.expect_json());
+    }
+    let result = result.unwrap();
+    let mut names = result["interfaces"].as_array().unwrap().iter();
+    let port = names.find_map(|one| one["name"].as_str().filter(|name| name.starts_with("vw")));
+    let filters = |hook| {
+        sh(
+            &node.netns,
+            &format!("tc filter show dev {} {hook}", port.unwrap()),
+        )
+    };
+    eventually("the port has both filters", || {
+        filters("egress").contains("pref 65000") && filters("ingress").contains("mirred")
+    });
+    assert!(pings_soon(&pod.netns, v4(&world.pods[1]), 56));
 }
