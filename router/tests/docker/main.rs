@@ -12,6 +12,7 @@ mod egress;
 mod firewalls;
 #[path = "../common/forbidden.rs"]
 mod forbidden;
+mod histories;
 mod hosts;
 mod members;
 mod names;

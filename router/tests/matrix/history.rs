@@ -7,6 +7,8 @@ mod machine;
 mod monitor;
 mod plan;
 mod pods;
+mod seam_events;
+mod seams;
 mod story;
 
 use std::collections::BTreeSet;
@@ -29,6 +31,7 @@ use machine::Machine;
 use monitor::{Endpoint, Monitor};
 use plan::Plan;
 pub(crate) use plan::numbers;
+pub(crate) use seams::run as run_for_leaks;
 use story::{Finding, Story};
 
 /// A machine on the nodes' network that does not run weft.
@@ -52,6 +55,8 @@ struct History {
     fixed_at: Mutex<Option<usize>>,
     switch: NetNs,
     monitor: Monitor,
+    /// Only in a history that looks for leaks.
+    seams: Option<seams::Seams>,
     story: Story,
     cluster: Mutex<Cluster>,
 }
@@ -64,21 +69,25 @@ pub(crate) fn run(number: u64) -> Result<()> {
         history.play(&plan.events)?;
         history.check_recovery()
     });
-    if let Err(error) = outcome.and_then(|()| history.check_headers()) {
-        history.story.report(Finding::Error, &format!("{error:#}"));
-    }
-    history.check_routers();
-    let (findings, story) = (history.story.findings(), history.story.text());
-    ensure!(
-        findings.is_empty(),
-        "{findings:?} in {}\n{story}{}",
-        plan.case,
-        history.evidence()
-    );
-    Ok(())
+    history.conclude(&plan, outcome.and_then(|()| history.check_headers()))
 }
 
 impl History {
+    /// Fails if there are findings.
+    fn conclude(&self, plan: &Plan, outcome: Result<()>) -> Result<()> {
+        if let Err(error) = outcome {
+            self.story.report(Finding::Error, &format!("{error:#}"));
+        }
+        self.check_routers();
+        let (findings, story) = (self.story.findings(), self.story.text());
+        ensure!(
+            findings.is_empty(),
+            "{findings:?} in {plan}\n{story}{}",
+            self.evidence()
+        );
+        Ok(())
+    }
+
     fn build(case: Case) -> Result<Self> {
         let config = NamedTempFile::new()?;
         fs::write(&config, machine::configuration(case))?;
@@ -106,6 +115,7 @@ impl History {
             pods: Mutex::new(pods.map(Endpoint::open).collect::<Result<_>>()?),
             fixed_at: Mutex::default(),
             monitor: Monitor::new(&cluster, &switch)?,
+            seams: None,
             switch,
             story: Story::new(),
             cluster: Mutex::new(cluster),

@@ -1,6 +1,8 @@
 //! One test for all paths, settings, hosts, underlays and events (README.md). In every case
 //! the same packets arrive, with the same addresses, as on the userspace path of a clean host.
 
+#[path = "../../src/kubernetes/tests/apiserver.rs"]
+mod apiserver;
 mod case;
 mod cluster;
 #[path = "../common/datagrams.rs"]
@@ -83,10 +85,12 @@ fn main() -> anyhow::Result<ExitCode> {
     for case in egress::cases(seed() == "short") {
         trials.push(trial(format!("egress::{case}"), move || egress::run(case)));
     }
-    for number in histories(&arguments) {
-        trials.push(trial(format!("history::{number}"), move || {
-            history::run(number)
-        }));
+    let kinds: [(_, fn(_) -> _); 2] =
+        [("history", history::run), ("leaks", history::run_for_leaks)];
+    for (kind, run) in kinds {
+        for number in histories(kind, &mut arguments) {
+            trials.push(trial(format!("{kind}::{number}"), move || run(number)));
+        }
     }
     trials.extend([
         Trial::test("sample_covers_every_pair", || {
@@ -133,11 +137,18 @@ fn cases(arguments: &Arguments) -> anyhow::Result<Vec<Case>> {
     Ok(updates_and_handovers().chain(sample).collect())
 }
 
-/// The history that the filter names in full, or else those of a numeric seed.
-fn histories(arguments: &Arguments) -> Vec<u64> {
+/// The histories that the filter names, as in `leaks::7` or `leaks::0..300`, or else those of a numeric
+/// seed.
+fn histories(kind: &str, arguments: &mut Arguments) -> Vec<u64> {
+    let prefix = format!("{kind}::");
     let filter = arguments.filter.as_deref().unwrap_or_default();
-    match filter.strip_prefix("history::").map(str::parse) {
-        Some(Ok(number)) => vec![number],
+    let numbers = filter.strip_prefix(&prefix).unwrap_or_default().split("..");
+    match Vec::from_iter(numbers.map(str::parse::<u64>))[..] {
+        [Ok(number)] => vec![number],
+        [Ok(first), Ok(end)] => {
+            arguments.filter = Some(prefix);
+            (first..end).collect()
+        }
         _ => seed()
             .parse()
             .into_iter()

@@ -77,7 +77,7 @@ impl History {
     }
 
     /// The pods that do not run, or else the probes that fail.
-    fn missing(&self) -> Result<BTreeSet<String>> {
+    pub(super) fn missing(&self) -> Result<BTreeSet<String>> {
         let mut pods = BTreeSet::new();
         for (node, machine) in self.machines.iter().enumerate() {
             let name = |number| format!("{}-pod{number}", machine.layout.name);

@@ -48,11 +48,11 @@ pub(super) const KINDS: &[Kind] = &[
     Kind { name: "nat_reboots",  happen: nat_reboots,  weight: 5, nodes: JOINERS, lasts: true,  target: Target::Network },
 ];
 
-const ANY: &[usize] = &[THIRD, CLIENTS, SERVERS];
+pub(super) const ANY: &[usize] = &[THIRD, CLIENTS, SERVERS];
 /// The nodes that have the third one's address in `--peer`.
 const JOINERS: &[usize] = &[CLIENTS, SERVERS];
 /// The node that has the pod with a policy.
-const SERVING: &[usize] = &[SERVERS];
+pub(super) const SERVING: &[usize] = &[SERVERS];
 /// The pauses between the flushes of one start, in milliseconds.
 const START_PAUSES: [u64; 6] = [0, 20, 40, 80, 160, 320];
 /// What [`break_file`] appends.
@@ -62,17 +62,17 @@ const ENCRYPTION_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 pub(super) struct Kind {
     pub(super) name: &'static str,
-    happen: fn(&History, &Event) -> Result<()>,
+    pub(super) happen: fn(&History, &Event) -> Result<()>,
     /// Its relative frequency.
     pub(super) weight: usize,
     pub(super) nodes: &'static [usize],
     /// Whether it uses [`Event::span`].
     pub(super) lasts: bool,
-    target: Target,
+    pub(super) target: Target,
 }
 
 #[derive(PartialEq, Eq)]
-enum Target {
+pub(super) enum Target {
     /// The node's other pods must not notice.
     Pods,
     /// On one node, these events run one after another.
@@ -144,7 +144,7 @@ fn delete_pod(history: &History, event: &Event) -> Result<()> {
 }
 
 /// A pod with a fixed address starts on the node, and then moves to the next one.
-fn move_fixed(history: &History, event: &Event) -> Result<()> {
+pub(super) fn move_fixed(history: &History, event: &Event) -> Result<()> {
     history.move_fixed_pod(event.node);
     sleep(event.span);
     history.move_fixed_pod((event.node + 1) % ANY.len());
@@ -171,7 +171,7 @@ fn reload(history: &History, event: &Event) -> Result<()> {
         .signal_router(event.node, Signal::SIGUSR2)
 }
 
-fn restart(history: &History, event: &Event) -> Result<()> {
+pub(super) fn restart(history: &History, event: &Event) -> Result<()> {
     history.stop(event.node, Signal::SIGTERM)?;
     sleep(event.span);
     history.start(event.node)
@@ -221,7 +221,7 @@ fn change_path(history: &History, event: &Event) -> Result<()> {
     Ok(())
 }
 
-fn reboot(history: &History, event: &Event) -> Result<()> {
+pub(super) fn reboot(history: &History, event: &Event) -> Result<()> {
     history.power_cycle(event.node, event.span, || Ok(()))
 }
 
@@ -249,13 +249,13 @@ fn lose_state(history: &History, event: &Event) -> Result<()> {
     Ok(())
 }
 
-fn reinstall(history: &History, event: &Event) -> Result<()> {
+pub(super) fn reinstall(history: &History, event: &Event) -> Result<()> {
     history.power_cycle(event.node, event.span, || {
         history.machines[event.node].erase_state()
     })
 }
 
-fn pause(history: &History, event: &Event) -> Result<()> {
+pub(super) fn pause(history: &History, event: &Event) -> Result<()> {
     lock(&history.cluster).signal(event.node, Signal::SIGSTOP)?;
     sleep(event.span);
     lock(&history.cluster).signal(event.node, Signal::SIGCONT)
@@ -336,13 +336,13 @@ fn set_link(history: &History, event: &Event, change: &str) -> Result<()> {
     Ok(())
 }
 
-fn flush(history: &History, event: &Event) -> Result<()> {
+pub(super) fn flush(history: &History, event: &Event) -> Result<()> {
     let machine = &history.machines[event.node];
     machine.shell("nft flush ruleset").map(drop)
 }
 
 /// Flushes the rules of a stopped router, and several times while it starts.
-fn flush_start(history: &History, event: &Event) -> Result<()> {
+pub(super) fn flush_start(history: &History, event: &Event) -> Result<()> {
     let signal = [Signal::SIGTERM, Signal::SIGKILL][usize::from(event.variant)];
     history.stop(event.node, signal)?;
     flush(history, event)?;

@@ -152,11 +152,12 @@ impl History {
     pub(super) fn start(&self, node: usize) -> Result<()> {
         let log = self.machines[node].log();
         *lock(&self.machines[node].earlier_logs) = log;
-        let weft = lock(&self.cluster).tested.clone();
-        let arguments = vec!["--config".into(), self.config.path().into()];
-        lock(&self.cluster)
-            .world
-            .start_router_as(node, &weft, arguments)?;
+        let mut cluster = lock(&self.cluster);
+        let weft = cluster.executables[node].clone();
+        let mut arguments = vec!["--config".into(), self.config.path().into()];
+        arguments.extend_from_slice(&cluster.further[node]);
+        cluster.world.start_router_as(node, &weft, arguments)?;
+        drop(cluster);
         self.wait_for_router(node).map(drop)
     }
 

@@ -15,6 +15,7 @@ use lab::probe::{neighbours, port};
 use lab::world::Pod;
 use nix::sys::socket::{setsockopt, sockopt};
 
+use super::seams::{JAILED, TRUSTED};
 use super::story::Finding;
 use super::{History, OUTSIDE, lock};
 use crate::cluster::{Cluster, THIRD, address};
@@ -30,10 +31,12 @@ const REPLY_POLLS: u32 = 40;
 /// In a plaintext frame, [`MARK`] ends within this many bytes.
 const SNAP_LENGTH: usize = 256;
 const TCP_TIMEOUT: Duration = Duration::from_secs(2);
-const PORT: u16 = 7000;
+pub(super) const PORT: u16 = 7000;
+/// The same in all pods, so that the pod with a reused address continues its predecessor's flows.
+const CLIENT_PORT: u16 = 7001;
 const GROUP: Ipv4Addr = Ipv4Addr::new(239, 7, 7, 7);
 /// Bytes of a small datagram, and of one that needs fragments.
-const SMALL: usize = 100;
+pub(super) const SMALL: usize = 100;
 const LARGE: usize = 3000;
 /// The round of all heartbeats.
 const HEARTBEAT: u32 = 0;
@@ -77,7 +80,7 @@ impl Endpoint {
             setsockopt(&socket, sockopt::RcvBufForce, &(2 << 20))?;
             Ok(socket)
         };
-        let (client, server) = (open(0)?, open(PORT)?);
+        let (client, server) = (open(CLIENT_PORT)?, open(PORT)?);
         server.join_multicast_v4(&GROUP, &Ipv4Addr::UNSPECIFIED)?;
         let mtu = neighbours::mtu(&pod)?.into();
         Ok(Arc::new(Self {
@@ -155,6 +158,13 @@ impl Monitor {
         label
     }
 
+    pub(super) fn send_outside(&self, from: &Endpoint, to: IpAddr) {
+        let mut payload = format!("{HEARTBEAT} heartbeat {} outside ", from.name()).into_bytes();
+        payload.resize(SMALL, 0);
+        // A closed pod cannot send.
+        let _ = from.client.send_to(&payload, (to, PORT));
+    }
+
     fn record(&self, round: &str, label: String) {
         if round.parse() == Ok(HEARTBEAT) {
             lock(&self.missed).insert(label, 0);
@@ -180,12 +190,26 @@ impl History {
         pairs
     }
 
+    pub(super) fn is_jailed(&self, name: &str) -> bool {
+        self.seams.is_some() && name.ends_with(&format!("-pod{JAILED}"))
+    }
+
     fn is_isolated(&self, end: &Endpoint) -> bool {
-        self.case.settings.guarded && end.name() == "node3-pod1"
+        self.case.settings.guarded && end.name() == "node3-pod1" || self.is_jailed(end.name())
     }
 
     fn is_denied(&self, from: &str, to: &Endpoint) -> bool {
-        self.is_isolated(to) && from != "node2-pod1"
+        let trusted = &TRUSTED[..=usize::from(self.seams.is_some())];
+        let is_stranger = self.is_isolated(to) && !trusted.contains(&from);
+        is_stranger || self.is_jailed(from) || self.is_jailed(to.name())
+    }
+
+    pub(super) fn send_denied(&self) {
+        for pair in self.pairs() {
+            if self.is_denied(pair.from.name(), &pair.to) {
+                self.monitor.send(HEARTBEAT, "denied", &pair, SMALL);
+            }
+        }
     }
 
     pub(super) fn send_heartbeats(&self) {
@@ -316,7 +340,9 @@ impl History {
                 return Ok(Some(pair.label("tcp")));
             }
         }
-        for end in self.running_pods() {
+        let mut pods = self.running_pods();
+        pods.retain(|end| !self.is_jailed(end.name()));
+        for end in pods {
             let ends = Ends::of(&end.pod, &end.pod, 0);
             if !connects(ends.with_receiver(&self.switch, OUTSIDE.parse()?))? {
                 return Ok(Some(format!("tcp4 {} outside", end.name())));
@@ -332,7 +358,7 @@ impl History {
     }
 }
 
-fn header(datagram: &[u8]) -> [&str; 4] {
+pub(super) fn header(datagram: &[u8]) -> [&str; 4] {
     let mut words = str::from_utf8(&datagram[..SMALL])
         .unwrap_or_default()
         .split(' ');

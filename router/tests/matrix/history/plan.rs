@@ -1,14 +1,16 @@
 //! Draws the cluster and the events of a history from its number.
 
+use std::fmt;
 use std::time::Duration;
 
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{Rng as _, SeedableRng as _};
 
-use super::events::{Event, KINDS};
+use super::events::{Event, KINDS, Kind};
+use super::seam_events::{OF_API, SEAMS};
 use crate::case::Case;
 use crate::underlay::{Shape, UNDERLAYS};
-use crate::values::{Carrier, HANDOVERS, HOSTS, PATHS, Path, SETTINGS};
+use crate::values::{Carrier, HANDOVERS, HOSTS, PATHS, Path, SETTINGS, Settings};
 
 const HISTORIES_PER_SEED: u64 = 6;
 /// Durations of events in milliseconds. The longest outlasts a link.
@@ -18,6 +20,10 @@ const MAX_START_GAP: Duration = Duration::from_secs(4);
 pub(super) struct Plan {
     pub(super) case: Case,
     pub(super) events: Vec<Event>,
+    /// Whether the routers are those of Kubernetes.
+    pub(super) has_api: bool,
+    /// Whether the third node is an egress gateway.
+    pub(super) has_gateway: bool,
 }
 
 /// The histories that a seed selects.
@@ -30,6 +36,28 @@ impl Plan {
     pub(super) fn draw(number: u64) -> Self {
         let random = &mut ChaCha8Rng::seed_from_u64(number);
         let settings = pick(random, SETTINGS);
+        Self::with(random, settings, KINDS.iter().collect())
+    }
+
+    /// A history that looks for leaks. Half of its events concern policies.
+    pub(super) fn draw_seams(number: u64) -> Self {
+        let random = &mut ChaCha8Rng::seed_from_u64(number);
+        let settings = pick(random, SETTINGS.iter().filter(|one| one.guarded));
+        let [has_api, has_gateway] = [(); 2].map(|()| pick(random, [false, true]));
+        let of_api = OF_API.iter().filter(|_| has_api);
+        let kinds = KINDS.iter().chain(SEAMS).chain(of_api);
+        Self {
+            has_api,
+            has_gateway,
+            ..Self::with(random, settings, kinds.collect())
+        }
+    }
+
+    fn with(
+        random: &mut ChaCha8Rng,
+        settings: &'static Settings,
+        mut kinds: Vec<&'static Kind>,
+    ) -> Self {
         let is_possible = |path: &&Path| settings.password || path.carrier != Carrier::Encrypted;
         let paths = PATHS.iter().filter(is_possible);
         let underlays = UNDERLAYS
@@ -44,9 +72,8 @@ impl Plan {
             event: &HANDOVERS[0],
         };
         let has_nat = case.underlay.shape == Shape::Nat;
-        let kinds = KINDS
-            .iter()
-            .filter(|kind| has_nat || !kind.name.starts_with("nat_"));
+        kinds.retain(|kind| has_nat || !kind.name.starts_with("nat_"));
+        let kinds = kinds.into_iter();
         let kinds = kinds.flat_map(|kind| std::iter::repeat_n(kind, kind.weight));
         // No setting turns a relay on or off.
         let paths = paths.filter(|path| path.network == case.path.network);
@@ -66,7 +93,24 @@ impl Plan {
             // The next event starts before this one ends.
             start += span.min(MAX_START_GAP) * pick(random, 0..10) / 10;
         }
-        Self { case, events }
+        Self {
+            case,
+            events,
+            has_api: false,
+            has_gateway: false,
+        }
+    }
+}
+
+impl fmt::Display for Plan {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self {
+            case,
+            has_api,
+            has_gateway,
+            ..
+        } = self;
+        write!(f, "{case} api={has_api} gateway={has_gateway}")
     }
 }
 

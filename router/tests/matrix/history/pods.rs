@@ -14,6 +14,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::monitor::Endpoint;
+use super::seams::GUEST;
 use super::story::Finding;
 use super::{History, lock};
 
@@ -159,6 +160,12 @@ impl History {
         let mut config = configuration(&machine.layout.socket, identity(pod).labels);
         if pod.number == FIXED {
             config["runtimeConfig"] = json!({ "ips": [FIXED_ADDRESS] });
+        }
+        if let Some(seams) = &self.seams {
+            seams.describe(pod);
+            if pod.number == GUEST {
+                config["runtimeConfig"] = json!({ "ips": [*lock(&seams.taken)] });
+            }
         }
         let call = Call {
             program: &program,

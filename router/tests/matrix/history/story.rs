@@ -18,6 +18,7 @@ pub(super) enum Finding {
     Bystander,
     Twice,
     Denied,
+    WrongAddress,
     Plaintext,
     DoubledAddress,
     Exit,
