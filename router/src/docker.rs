@@ -122,7 +122,13 @@ impl Network {
         self.ipam.config.first()?.range.parse().ok()
     }
 
-    /// Those of them that Docker gives to nobody.
+    /// Its subnets of both families.
+    pub fn subnets(&self) -> impl Iterator<Item = IpNet> {
+        let pools = self.ipam.config.iter();
+        pools.filter_map(|pool| pool.subnet.parse().ok())
+    }
+
+    /// The addresses for containers that Docker gives to nobody.
     pub fn reserved(&self) -> impl Iterator<Item = IpAddr> {
         let all = self.ipam.config.iter();
         let all = all.flat_map(|pool| pool.reserved.values());

@@ -31,6 +31,7 @@ use crate::kube::egress::Binding;
 use crate::policies::enforcement::{Enforcement, Guard, Progress};
 use crate::rules::egress::{EgressRules, TO_NODES, TO_PODS, own_addresses};
 use crate::rules::packet_rules::PacketRules;
+use crate::rules::stamp::has_filters;
 use crate::settings::Settings;
 use crate::shared::Shared;
 use crate::state::{StateDir, StateFile};
@@ -93,9 +94,11 @@ impl Egress {
         rules: &PacketRules,
     ) -> Self {
         let saved: Saved = StateFile::Egress.load(dir.path());
+        // If the state is lost, only the kernel shows that the last run may have had gateways.
+        let may_be_used = !enforcement.is_restored() && has_filters(&settings.bridge);
         let state = State {
             hidden: saved.hidden.clone(),
-            is_used: saved.is_used,
+            is_used: saved.is_used || may_be_used,
             chooser: Chooser::new(saved.choices.clone()),
             rules: Some(EgressRules::default()),
             saved,

@@ -31,7 +31,8 @@ use wire::{PeerId, PeerName};
 use crate::host::neighbours::PodCounts;
 use crate::rules::PodInterface;
 use announcement::Announcement;
-pub use handle::Inventory;
+pub use announcement::PolicyState;
+pub use handle::{Acks, Inventory};
 use labels::LabelSets;
 pub use lookup::{Service, is_named, may_be_service, pods_named};
 pub use names::{ComposeService, LONGEST_NAME, NodeNames, valid_names};
@@ -73,10 +74,7 @@ pub struct Snapshot {
     /// This node's addresses outside the overlay, and on it.
     addresses: [BTreeSet<IpAddr>; 2],
     egress: EgressOffer,
-    has_policies: bool,
-    /// See [`Peer::question`], and the peers that have answered.
-    question: Option<u64>,
-    answered: Arc<BTreeSet<PeerId>>,
+    policies: PolicyState,
     /// The pods on this node.
     pods: BTreeMap<AttachmentRef, Arc<OwnPod>>,
     /// The last ones that were removed, the latest first, and the number of all.
@@ -144,9 +142,7 @@ impl Snapshot {
             nodes: Arc::default(),
             addresses: <[_; 2]>::default(),
             egress: EgressOffer::new(),
-            has_policies: false,
-            question: None,
-            answered: Arc::default(),
+            policies: PolicyState::default(),
             pods: BTreeMap::new(),
             removed: Default::default(),
             services: Arc::default(),
@@ -187,14 +183,22 @@ impl Snapshot {
         changed
     }
 
-    /// Whether this node has network policies.
-    pub const fn has_policies(&self) -> bool {
-        self.has_policies
+    /// The addresses of this node and of its pods.
+    pub fn own_addresses(&self) -> impl Iterator<Item = &IpAddr> {
+        let of_pods = self.interfaces().flat_map(|pod| &pod.addresses);
+        self.addresses.iter().flatten().chain(of_pods)
     }
 
-    /// Says so. Returns whether that is new.
-    pub const fn set_has_policies(&mut self, has_policies: bool) -> bool {
-        std::mem::replace(&mut self.has_policies, has_policies) != has_policies
+    /// The state of this node's network policies.
+    pub const fn policies(&self) -> PolicyState {
+        self.policies
+    }
+
+    /// Changes it. Returns whether that is new.
+    pub fn set_policies(&mut self, change: impl FnOnce(&mut PolicyState)) -> bool {
+        let before = self.policies;
+        change(&mut self.policies);
+        self.policies != before
     }
 
     /// This node's egress addresses.
@@ -329,7 +333,7 @@ impl Snapshot {
         let node = Announcement::node(
             [addresses, overlay_addresses],
             Some(self.egress.clone()),
-            self.has_policies,
+            self.policies,
         );
         let pods = self.pods.values().map(|own| (self.pod(own), &own.names));
         let pods = pods.filter(|(pod, _)| !pod.labels.contains_key(UNKNOWN));
@@ -341,7 +345,6 @@ impl Snapshot {
                     .map(|pod| Announcement::pod(&pod, Vec::new())),
             )
             .chain([node])
-            .chain(self.question.map(Announcement::Question))
             .chain(services.cloned().map(Announcement::Service));
         all.map(|record| record.encode()).collect()
     }

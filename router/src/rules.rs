@@ -45,7 +45,7 @@ use ipnet::IpNet;
 use wire::{Mac, Vni};
 
 pub use containers::ContainerRules;
-pub use docker::{DockerShare, docker_gate, in_control_group, is_docker_port};
+pub use docker::{DockerShare, OtherGate, docker_gate, in_control_group, is_docker_port};
 pub use drops::{
     CLOSED_NETWORK, DENIED_EGRESS, DENIED_FRAME, DENIED_INGRESS, DENIED_STRAY, DropText, LEFT,
     LOOPBACK, NO_GATEWAY, NOT_ADMITTED, OTHER_NETWORK, OUTSIDE_SOURCE, PRIORITY_TAG,

@@ -61,6 +61,13 @@ impl PodGroups {
         self.next = now;
     }
 
+    /// Wants all groups until the pods have answered new queries.
+    pub(crate) fn relearn(&mut self, now: Duration) {
+        let (known, new) = (&mut self.memberships, Memberships::new(now));
+        known.all_until = known.all_until.max(new.all_until);
+        (known.asked, known.due, self.next) = (new.asked, new.due, now);
+    }
+
     /// The queries for the pods, if they are due.
     pub(crate) fn take_queries(&mut self, now: Duration) -> Option<[Vec<u8>; 2]> {
         self.memberships.take_due(now).then(|| queries(self.bridge))
@@ -222,6 +229,18 @@ mod tests {
 
     const JOIN: u8 = 0x16;
     const LEAVE: u8 = 0x17;
+
+    #[test]
+    fn pods_that_were_cut_off_are_asked_again() {
+        let mut groups = PodGroups::new(Mac([2; 6]), S(0));
+        for now in [0, 5] {
+            assert!(groups.take_queries(S(now)).is_some());
+        }
+        assert_eq!(groups.take_changed(S(20)), Some(Groups::new([])));
+        groups.relearn(S(20));
+        assert_eq!(groups.take_changed(S(20)), Some(Groups::All));
+        assert!(groups.take_queries(S(20)).is_some());
+    }
 
     fn group(n: u16) -> Ipv4Addr {
         let [a, b] = n.to_be_bytes();

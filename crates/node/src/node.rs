@@ -106,6 +106,8 @@ pub enum Input {
     },
     /// IGMP and MLD messages of pods, as Ethernet frames.
     GroupMessages(Vec<Vec<u8>>),
+    /// The pods were cut off from the router, so it may have missed such messages.
+    PodsReopened,
     /// All records that this node announces. Until the first, peers keep those of the last run.
     Announce(BTreeSet<Vec<u8>>),
     /// A peer's records that the caller has kept from its last run. They are fetched again unless
@@ -277,6 +279,7 @@ impl Node {
             Input::Vtep { name, resolved } => {
                 self.links_changed |= self.links.vtep_resolved(&name, resolved, now);
             }
+            Input::PodsReopened => self.groups.iter_mut().for_each(|all| all.relearn(now)),
             Input::GroupMessages(frames) => {
                 if let Some(groups) = &mut self.groups {
                     groups.handle(&frames, now);

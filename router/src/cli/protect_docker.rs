@@ -11,6 +11,7 @@ use crate::docker::api::{Docker, SOCKET};
 use crate::docker::protection;
 use crate::docker::state::DockerState;
 use crate::host::{Dockerd, unreachable};
+use crate::rules::OtherGate;
 use crate::rules::keeper;
 use crate::settings::{self, Options, Settings};
 use crate::state::StateFile;
@@ -57,11 +58,13 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
     let mut last = networks.filter_map(|network| settings::of_service(&network));
     let last = last.find(|last| last.bridge == bridge);
     if args.now || Netlink::open()?.link(&bridge)?.is_some() {
-        let gated = last.as_ref().filter(|last| {
+        let ports = Netlink::open()?.links()?.into_iter().map(|link| link.name);
+        let gated = last.as_ref().and_then(|last| {
             let docker: DockerState = StateFile::Docker.load(&last.state_dir);
-            docker.addresses.is_some() && docker.is_gated(last)
+            let others = OtherGate::new(docker.gated_subnets(last), &ports.collect());
+            let is_gated = docker.addresses.is_some() && docker.is_gated(last);
+            is_gated.then_some((last.ranges.ring(), others))
         });
-        let gated = gated.map(|last| last.ranges.ring());
         protection::close(&bridge, gated).context("install the nftables rules")?;
     }
     if let Some(last) = last {

@@ -9,12 +9,14 @@ use tokio::task::{JoinError, JoinSet, spawn_blocking};
 use tokio::time::timeout;
 
 use super::start::Router;
+use crate::docker::state::DockerState;
 use crate::driver::forwarder::{Forwarder, LinkNotes};
 use crate::host::{Host, devices, put_back};
 use crate::kernel_path::routes;
 use crate::reconcile::Tasks;
-use crate::rules::TableKind;
+use crate::rules::{OtherGate, TableKind};
 use crate::settings::Settings;
+use crate::state::StateFile;
 
 /// Time limit for each step.
 const STEP: Duration = Duration::from_secs(3);
@@ -109,6 +111,7 @@ pub(super) async fn shut_down(router: &Router) {
             router.rules.withdraw().await;
         }
         Ok(Ok(Ok(false))) => {
+            close_other_networks(router).await;
             spawn_blocking(put_back)
                 .await
                 .or_warn("cannot restore the sysctls");
@@ -126,6 +129,22 @@ pub(super) async fn shut_down(router: &Router) {
     withdrawn
         .await
         .or_warn("cannot delete the rules that log refusals");
+}
+
+/// See [`OtherGate`].
+async fn close_other_networks(router: &Router) {
+    let settings = &router.base.settings;
+    let docker: DockerState = StateFile::Docker.load(&settings.state_dir);
+    let subnets = docker.gated_subnets(settings);
+    if !subnets.is_empty()
+        && let Ok(ports) = router.base.host.blocking(Host::veths).await
+        && let Some(ports) = ports.or_warn("cannot close Docker's other networks")
+    {
+        router
+            .rules
+            .set_other_gate(OtherGate::new(subnets, &ports))
+            .await;
+    }
 }
 
 /// Stops the data path and removes the bridge if it has no pods. Returns whether it is gone.

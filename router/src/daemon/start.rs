@@ -518,8 +518,9 @@ impl Base {
     fn report_refused_settings(&self) {
         if let Some(error) = &self.settings.refused {
             let error = error.split_whitespace().collect::<Vec<_>>().join(" ");
+            let stop = if error.ends_with('?') { "" } else { "." };
             let message = format!(
-                "{error}. The router continues with the settings of its last start: correct them, \
+                "{error}{stop} The router continues with the settings of its last start: correct them, \
                  and restart it"
             );
             self.conditions.raise(Trouble::SettingsInvalid, message);

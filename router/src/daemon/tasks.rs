@@ -4,6 +4,7 @@ use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
+use hostnet::errors::ResultExt as _;
 use tokio::sync::{broadcast, mpsc, watch};
 use tokio::time::sleep;
 use wire::Trouble;
@@ -28,7 +29,7 @@ use crate::password::follow::Keys;
 use crate::password::snapshots::Snapshots;
 use crate::policies::enforcement::follow_denied;
 use crate::reconcile::Tasks;
-use crate::rules::{DockerShare, IpFamily, TableKind};
+use crate::rules::{DockerShare, IpFamily, OtherGate, TableKind};
 use crate::shared::Shared;
 use crate::state::{StateDir, durable};
 use crate::status::Reporter;
@@ -213,6 +214,9 @@ async fn keep_paths(
     rules
         .set_gated(has_docker && docker.is_gated(settings))
         .await;
+    let others = OtherGate::inherited(&settings.bridge, docker.gated_subnets(settings));
+    let others = others.or_warn("cannot read the gate of Docker's other networks");
+    rules.set_other_gate(others.unwrap_or_default()).await;
     endpoints::follow::before_rules(tasks, &router.endpoints).await;
     keep_egress(tasks, router, report.subscribe()).await;
     let inventory = base.inventory.clone();

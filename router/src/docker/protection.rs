@@ -18,8 +18,8 @@ use ipnet::IpNet;
 
 use crate::rules::installed_tables::InstalledTables;
 use crate::rules::{
-    ANSWERED, DST_NAT, TableKind, UNPUBLISHED, accept, chain, docker_gate, drop_as, filter, flags,
-    is, is_not, rule,
+    ANSWERED, DST_NAT, OtherGate, TableKind, UNPUBLISHED, accept, chain, docker_gate, drop_as,
+    filter, flags, is, is_not, rule,
 };
 
 const UNITS: &str = "/etc/systemd/system";
@@ -34,11 +34,11 @@ pub fn has_systemd() -> bool {
 }
 
 /// Closes the ports now, unless a router's rules decide. With the range as `gated`, the containers
-/// are closed altogether. The next router replaces the tables.
+/// are closed altogether, also in their other networks. The next router replaces the tables.
 ///
 /// # Errors
 /// The kernel refuses.
-pub fn close(bridge: &str, gated: Option<IpNet>) -> anyhow::Result<()> {
+pub fn close(bridge: &str, gated: Option<(IpNet, OtherGate)>) -> anyhow::Result<()> {
     let mut installed = InstalledTables::open()?;
     for kind in [TableKind::Main, TableKind::Containers] {
         let found = installed.nft.observe(Family::Inet, &kind.name(bridge))?;
@@ -46,7 +46,11 @@ pub fn close(bridge: &str, gated: Option<IpNet>) -> anyhow::Result<()> {
             return Ok(());
         }
     }
-    let gate = gated.map(|range| docker_gate(bridge, range));
+    let gate = gated.map(|(range, others)| {
+        let mut gate = docker_gate(bridge, range);
+        others.add_to(&mut gate);
+        gate
+    });
     installed.restore(&Vec::from_iter(gate.into_iter().chain([table(bridge)])))?;
     Ok(())
 }

@@ -31,6 +31,8 @@ pub struct DockerState {
     pub held: BTreeMap<String, IpAddr>,
     /// Whether the host has containers of several Compose projects.
     pub has_projects: bool,
+    /// With policies, the subnets of the other networks that weft's containers are in.
+    pub other_subnets: BTreeSet<IpNet>,
 }
 
 impl DockerState {
@@ -38,6 +40,12 @@ impl DockerState {
     pub fn is_gated(&self, settings: &Settings) -> bool {
         let follows_docker = !settings.kubernetes && settings.docker != DockerChoice::Off;
         follows_docker && (settings.policies.is_some() || self.has_projects)
+    }
+
+    /// The subnets of the [`OtherGate`](crate::rules::OtherGate).
+    pub fn gated_subnets(&self, settings: &Settings) -> BTreeSet<IpNet> {
+        let subnets = self.other_subnets.iter().copied();
+        subnets.filter(|_| self.is_gated(settings)).collect()
     }
 
     /// Replaces the file, and returns at once.

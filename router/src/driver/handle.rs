@@ -321,6 +321,11 @@ impl NodeHandle {
             .await;
     }
 
+    /// Says that the pods were cut off until now.
+    pub async fn pods_reopened(&self) {
+        self.send(Request::Input(node::Input::PodsReopened)).await;
+    }
+
     /// Passes on IGMP and MLD messages of pods.
     pub async fn group_messages(&self, frames: Vec<Vec<u8>>) {
         self.send(Request::Input(node::Input::GroupMessages(frames)))

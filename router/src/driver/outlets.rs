@@ -60,9 +60,9 @@ impl Outlets {
         match channel {
             super::questions::SURVEYS => self.surveys.gossip(from, name, channel, bytes),
             super::questions::TRACES => self.traces.gossip(from, name, channel, bytes),
-            super::questions::ANSWERS => {
+            super::questions::ACKS => {
                 if let Some(inventory) = &self.inventory {
-                    inventory.answered(from, &bytes);
+                    inventory.acknowledged(from, &bytes);
                 }
                 true
             }

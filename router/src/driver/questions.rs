@@ -10,8 +10,8 @@ use wire::{PeerId, PeerName};
 pub const SURVEYS: u8 = 4;
 /// The mesh channel of traces.
 pub const TRACES: u8 = 5;
-/// The mesh channel of the answers to [announced questions](crate::inventory::Peer::question).
-pub const ANSWERS: u8 = 6;
+/// The mesh channel of [acknowledgements](crate::inventory::Acks).
+pub const ACKS: u8 = 6;
 /// Length of the queue. Further messages are dropped.
 const QUEUE: usize = 4096;
 

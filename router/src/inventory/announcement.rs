@@ -18,8 +18,6 @@ pub(super) enum Announcement {
     Pod(AnnouncedPod),
     /// A Compose service that has a container on it, which need not run.
     Service(super::ComposeService),
-    /// A number that nodes with policies return once they enforce these records.
-    Question(u64),
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -33,8 +31,26 @@ pub(super) struct AnnouncedNode {
     /// `None` before weft 0.4.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) egress: Option<super::EgressOffer>,
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub(super) has_policies: bool,
+    #[serde(default, skip_serializing_if = "PolicyState::is_default")]
+    pub(super) policies: PolicyState,
+}
+
+/// What a node says about its enforcement, for `policies::reuse`.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PolicyState {
+    /// Whether it has network policies.
+    pub exist: bool,
+    /// Whether its kernel refuses their rules.
+    pub is_stuck: bool,
+    /// A number that nodes with policies acknowledge once they enforce this announcement.
+    pub sequence: Option<u64>,
+}
+
+impl PolicyState {
+    fn is_default(&self) -> bool {
+        *self == Self::default()
+    }
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -54,13 +70,13 @@ impl Announcement {
     pub(super) fn node(
         [addresses, overlay_addresses]: [BTreeSet<IpAddr>; 2],
         egress: Option<super::EgressOffer>,
-        has_policies: bool,
+        policies: PolicyState,
     ) -> Self {
         Self::Node(AnnouncedNode {
             addresses,
             overlay_addresses,
             egress,
-            has_policies,
+            policies,
         })
     }
 

@@ -70,8 +70,7 @@ impl Snapshot {
             || self.services != earlier.services
             || self.addresses != earlier.addresses
             || self.egress != earlier.egress
-            || self.has_policies != earlier.has_policies
-            || self.question != earlier.question
+            || self.policies != earlier.policies
             || !Arc::ptr_eq(&self.nodes, &earlier.nodes)
     }
 

@@ -1,5 +1,6 @@
 //! Publishes the inventory.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::{Arc, MutexGuard};
 
@@ -12,12 +13,16 @@ use super::{News, OwnPod, Snapshot};
 use crate::settings::Settings;
 use crate::shared::Shared;
 
+/// The last [number](super::PolicyState::sequence) of this node that each peer has acknowledged.
+pub type Acks = BTreeMap<PeerId, u64>;
+
 /// The current [`Snapshot`]. Clones share it.
 #[derive(Debug, Clone)]
 pub struct Inventory {
     current: Shared<Arc<Snapshot>>,
     /// Events that `current` lacks. The next caller decodes them, so the driver never does.
     news: Shared<Vec<(PeerId, News)>>,
+    acks: Shared<Acks>,
     /// Grows with each change.
     changes: watch::Sender<u64>,
 }
@@ -27,6 +32,7 @@ impl From<Snapshot> for Inventory {
         Self {
             current: Shared::new(Arc::new(snapshot)),
             news: Shared::default(),
+            acks: Shared::default(),
             changes: watch::Sender::new(0),
         }
     }
@@ -88,8 +94,11 @@ impl Inventory {
 
     /// Another node has announced its pods. Returns at once: the caller drives the links, too.
     pub fn announced(&self, id: PeerId, name: PeerName, records: Vec<Record>) {
+        if records.is_empty() {
+            self.acks.lock().remove(&id);
+        }
         let mut news = self.news.lock();
-        news.retain(|(earlier, news)| *earlier != id || matches!(news, News::Answer(_)));
+        news.retain(|(earlier, _)| *earlier != id);
         news.push((id, News::Announced(name, records)));
         self.notify();
     }
@@ -100,12 +109,18 @@ impl Inventory {
         self.notify();
     }
 
-    /// Another node has sent a message on the channel of answers. Returns at once, too.
-    pub fn answered(&self, id: PeerId, message: &[u8]) {
-        if let Some(number) = message.first_chunk().copied().map(u64::from_be_bytes) {
-            self.news.lock().push((id, News::Answer(number)));
+    /// Another node has sent an acknowledgement. Returns at once, too.
+    pub fn acknowledged(&self, id: PeerId, message: &[u8]) {
+        if let Some(number) = message.first_chunk().copied().map(u64::from_be_bytes)
+            && self.acks.lock().insert(id, number) != Some(number)
+        {
             self.notify();
         }
+    }
+
+    /// The acknowledgements so far.
+    pub fn acks(&self) -> MutexGuard<'_, Acks> {
+        self.acks.lock()
     }
 
     fn lock(&self) -> MutexGuard<'_, Arc<Snapshot>> {

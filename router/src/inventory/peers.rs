@@ -14,7 +14,7 @@ use policy::Pod;
 use wire::{PeerId, PeerName};
 
 use super::announcement::Announcement;
-use super::{NodeNames, Snapshot};
+use super::{NodeNames, PolicyState, Snapshot};
 
 /// The key is random, because users choose the labels.
 static RECORD_HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::new);
@@ -26,8 +26,6 @@ pub enum News {
     Announced(PeerName, Vec<Record>),
     /// Its router is away until it announces again.
     Away,
-    /// It enforces the announcement of this node that had this question.
-    Answer(u64),
 }
 
 /// What another node has announced.
@@ -43,10 +41,8 @@ pub struct Peer {
     pub addresses: [BTreeSet<IpAddr>; 2],
     /// Its egress addresses. `None` if its release ignores `weft/egress`.
     pub egress: Option<super::EgressOffer>,
-    /// Whether it has said that it has network policies.
-    pub has_policies: bool,
-    /// The number that it wants back once its pods are enforced. It is not saved.
-    pub question: Option<u64>,
+    /// The state of its network policies.
+    pub policies: PolicyState,
     /// Its pods.
     pub pods: Vec<Arc<Pod>>,
     /// A hash of each pod's record, so that an unchanged one is not parsed or stored again. Empty if
@@ -59,7 +55,8 @@ pub struct Peer {
 }
 
 impl Peer {
-    fn all_addresses(&self) -> impl Iterator<Item = &IpAddr> {
+    /// Its own addresses, and those of its pods.
+    pub fn all_addresses(&self) -> impl Iterator<Item = &IpAddr> {
         let of_pods = self.pods.iter().flat_map(|pod| &pod.addresses);
         self.addresses.iter().flatten().chain(of_pods)
     }
@@ -125,28 +122,8 @@ impl Snapshot {
                         self.drop_stale(addresses);
                     }
                 }
-                News::Answer(number) if self.question == Some(number) => {
-                    Arc::make_mut(&mut self.answered).insert(id);
-                }
-                News::Answer(_) => {}
             }
         }
-    }
-
-    /// This node's [question](Peer::question).
-    pub const fn question(&self) -> Option<u64> {
-        self.question
-    }
-
-    /// Asks another question. Returns true, for [`Inventory::update`](super::Inventory::update).
-    pub fn set_question(&mut self, question: Option<u64>) -> bool {
-        (self.question, self.answered) = (question, Arc::default());
-        true
-    }
-
-    /// Whether a node has answered this question of this node.
-    pub fn has_answered(&self, id: PeerId, question: u64) -> bool {
-        self.question == Some(question) && self.answered.contains(&id)
     }
 
     /// The other nodes whose announcements are known.
@@ -188,13 +165,7 @@ impl Snapshot {
             if !self.peers_near(address).any(|(_, peer)| peer.is_away) {
                 continue;
             }
-            let own = self.interfaces().flat_map(|pod| &pod.addresses);
-            let is_own = self
-                .addresses
-                .iter()
-                .flatten()
-                .chain(own)
-                .any(|own| *own == address);
+            let is_own = self.own_addresses().any(|own| *own == address);
             let holders = || {
                 self.peers_near(address)
                     .filter(|(_, peer)| peer.all_addresses().any(|has| *has == address))
@@ -250,8 +221,7 @@ impl Snapshot {
             is_away,
             addresses: <[_; 2]>::default(),
             egress: None,
-            has_policies: false,
-            question: None,
+            policies: PolicyState::default(),
             pods: Vec::new(),
             hashes: Vec::new(),
             names: NodeNames::default(),
@@ -279,15 +249,11 @@ impl Snapshot {
                     }
                     Some(Announcement::Node(node)) => {
                         peer.addresses = [node.addresses, node.overlay_addresses];
-                        (peer.egress, peer.has_policies) = (node.egress, node.has_policies);
+                        (peer.egress, peer.policies) = (node.egress, node.policies);
                         continue;
                     }
                     Some(Announcement::Service(service)) => {
                         peer.services.push(service);
-                        continue;
-                    }
-                    Some(Announcement::Question(number)) => {
-                        peer.question = Some(number);
                         continue;
                     }
                     None => continue,

@@ -71,11 +71,7 @@ impl Peer {
 
     /// Without the pods whose records have these hashes.
     fn records(&self, except: &BTreeSet<u64>) -> Vec<Announcement> {
-        let node = Announcement::node(
-            self.addresses.clone(),
-            self.egress.clone(),
-            self.has_policies,
-        );
+        let node = Announcement::node(self.addresses.clone(), self.egress.clone(), self.policies);
         let mut names: HashMap<_, Vec<_>> = HashMap::new();
         for (name, pod) in self.names.iter() {
             let key = (&pod.namespace, &pod.name);

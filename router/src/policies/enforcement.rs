@@ -32,7 +32,7 @@ use wire::{PeerName, Trouble};
 
 use crate::conditions::Conditions;
 use crate::host::Dockerd;
-use crate::inventory::{Inventory, Snapshot};
+use crate::inventory::{Acks, Inventory, Snapshot};
 use crate::policies::Policies;
 use crate::policies::compiled::Compiled;
 use crate::policies::keeper::PolicyKeeper;
@@ -127,12 +127,15 @@ impl Enforcement {
         let mut policies = Policies::new(inventory.clone());
         let is_restored = saved::load(&settings.state_dir, &mut policies);
         let has_policies = settings.network_policy && policies.manifests().policies() > 0;
-        inventory.update(|all| all.set_has_policies(has_policies));
+        inventory.update(|all| all.set_policies(|own| own.exist = has_policies));
         // The peers know the pods that have ended meanwhile, too.
-        let absences = StateFile::Absences.load(&settings.state_dir);
+        let (saved, now) = (
+            StateFile::Absences.load(&settings.state_dir),
+            Instant::now(),
+        );
         let random = random::number().unwrap_or_default();
-        let mut reuse = Reuse::new(absences, settings.fixed_subnet(), random);
-        reuse.follow(&inventory.snapshot(), Instant::now());
+        let mut reuse = Reuse::new(saved, settings.fixed_subnet(), random, now);
+        reuse.follow(&inventory.snapshot(), &Acks::new(), now);
         let (lookups, learner) = lookups::load(settings);
         let rules = PolicyRules {
             bridge: settings.bridge.clone(),
@@ -204,10 +207,8 @@ impl Enforcement {
 
     /// An address that is kept from a node, and that node.
     pub fn separated(&self) -> Option<(IpAddr, PeerName)> {
-        let (address, id) = self.reuse.lock().example?;
-        let inventory = self.inventory.snapshot();
-        let peer = inventory.peer(id).filter(|peer| peer.is_away)?;
-        Some((address, peer.name.clone()))
+        let (address, id) = self.reuse.lock().late?;
+        Some((address, self.inventory.snapshot().peer(id)?.name.clone()))
     }
 
     /// Says which process Docker runs in now.
@@ -452,10 +453,12 @@ impl Enforcement {
             return Ok(());
         }
         let (inventory, last) = (self.inventory.snapshot(), self.compiled.lock().take());
-        let (separated, is_lasting) = self.separate(&inventory);
+        let separated = self.separate(&inventory);
+        // Without the spoof guard and the gate, any pod could pass for one that policies allow.
+        let has_policies = self.policies().is_some_and(|count| count > 0);
         let mut wanted = Enforced {
             pods: inventory.interfaces().cloned().collect(),
-            is_guarded: !self.guards.lock().is_empty() || is_lasting,
+            is_guarded: has_policies || !self.guards.lock().is_empty() || !separated.is_empty(),
             separated,
             docker_group: *self.docker_group.lock(),
             ..Enforced::default()
@@ -492,15 +495,16 @@ impl Enforcement {
         Ok(())
     }
 
-    /// The reused addresses, and whether a node is late to learn of one.
-    fn separate(&self, inventory: &Arc<Snapshot>) -> (Vec<Separated>, bool) {
-        let mut reuse = self.reuse.lock();
-        let separated = reuse.follow(inventory, Instant::now());
-        if reuse.question() != inventory.question() {
+    /// Finds the reused addresses, and asks for the acknowledgements that they wait for.
+    fn separate(&self, inventory: &Arc<Snapshot>) -> Vec<Separated> {
+        let (mut reuse, acks) = (self.reuse.lock(), self.inventory.acks().clone());
+        let separated = reuse.follow(inventory, &acks, Instant::now());
+        let sequence = reuse.sequence();
+        if sequence != inventory.policies().sequence {
             self.inventory
-                .update(|all| all.set_question(reuse.question()));
+                .update(|all| all.set_policies(|own| own.sequence = sequence));
         }
-        (separated, reuse.example.is_some())
+        separated
     }
 
     /// Gives the bridge's ports the filters of the stamp. Returns whether some are left for later.
@@ -563,6 +567,17 @@ impl Enforcement {
             keeper.lacks_stamp()
         };
         keeper.blocking(restore).await.unwrap_or(false)
+    }
+
+    /// Whether the stamp has begun or returned since the last call.
+    pub async fn take_reopened(&self) -> bool {
+        match &self.keeper {
+            Some(keeper) => keeper
+                .blocking(PolicyKeeper::take_reopened)
+                .await
+                .unwrap_or(false),
+            None => false,
+        }
     }
 
     fn restore_with(&self, keeper: &mut PolicyKeeper) -> Result<(), NftError> {

@@ -17,6 +17,7 @@ use wire::Trouble;
 
 use crate::conditions::Conditions;
 use crate::policies::enforcement::{Enforcement, Progress};
+use crate::policies::manifests::Parsed;
 use crate::policies::unread::Scope;
 use crate::policies::{Kind, Manifests, Name, parse};
 
@@ -233,6 +234,7 @@ fn read_changed(directory: &Path, files: &mut BTreeMap<PathBuf, File>) -> io::Re
             file.manifests = Some(Vec::new());
             continue;
         }
+        let parsed = parsed.map(|parsed| with_renamed(parsed, file));
         let had_any = file.manifests.as_ref().is_some_and(|all| !all.is_empty());
         let was_valid = had_any && file.unread.is_none();
         let is_valid = parsed
@@ -264,6 +266,19 @@ fn read_changed(directory: &Path, files: &mut BTreeMap<PathBuf, File>) -> io::Re
         }
     }
     Ok(changed)
+}
+
+/// Adds a problem if a manifest has vanished, and an invalid one has come. A typo in its metadata
+/// would otherwise remove a policy.
+fn with_renamed((manifests, mut problems): Parsed, file: &File) -> Parsed {
+    let before = file.manifests.as_deref().unwrap_or_default();
+    let [old, new] =
+        [before, &manifests].map(|all| BTreeSet::from_iter(all.iter().map(|one| &one.0)));
+    if !old.is_subset(&new) {
+        let added = manifests.iter().filter(|(name, _)| !old.contains(name));
+        problems.extend(added.filter_map(|(name, manifest)| name.problem(manifest)));
+    }
+    (manifests, problems)
 }
 
 /// The manifests of a text that cannot be read, or all of it if it is not YAML.

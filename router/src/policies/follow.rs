@@ -19,7 +19,7 @@ use super::records::Records;
 use crate::conditions::Conditions;
 use crate::driver::NodeHandle;
 use crate::driver::forwarder::Forwarder;
-use crate::driver::questions::ANSWERS;
+use crate::driver::questions::ACKS;
 use crate::inventory::{Inventory, Snapshot};
 use crate::reconcile::{Finding, Findings, RARELY, Reconciler, Source, Tasks, changed, found};
 use crate::rules::packet_rules::SLOW_COMMIT;
@@ -61,7 +61,7 @@ pub(crate) fn follow(
         progress: enforcement.follow_progress(),
         announced: None,
         left_out: 0,
-        answered: (BTreeMap::new(), Instant::now()),
+        acked: BTreeMap::new(),
     });
     tasks.keep(Meeting {
         enforcement: enforcement.clone(),
@@ -85,6 +85,7 @@ pub(crate) fn follow(
     tasks.keep(Upkeep {
         settings: Arc::clone(settings),
         enforcement: enforcement.clone(),
+        node: node.clone(),
         lost_tables,
         is_closed: false,
         started: Instant::now(),
@@ -131,26 +132,29 @@ struct Enforcer {
     /// The inventory of the last run that could announce, and the number of pods that did not fit.
     announced: Option<Arc<Snapshot>>,
     left_out: usize,
-    /// The open questions of other nodes, and when they were last answered.
-    answered: (BTreeMap<PeerId, u64>, Instant),
+    /// The numbers that other nodes announce, and when each was last acknowledged.
+    acked: BTreeMap<PeerId, (u64, Instant)>,
 }
 
 impl Enforcer {
-    /// Tells the nodes that ask that the kernel has this inventory. An answer may be lost, so it is
-    /// repeated until the question is withdrawn.
-    async fn answer(&mut self, enforced: &Snapshot) {
-        let askers = enforced.peers().filter(|(_, peer)| !peer.is_away);
-        let open = askers.filter_map(|(id, peer)| Some((id, peer.question?)));
-        let (open, (last, at)) = (open.collect::<BTreeMap<_, _>>(), &self.answered);
-        if open == *last && at.elapsed() < INTERVAL / 2 {
-            return;
+    /// Tells the nodes that wait for it that the kernel has this inventory. The message may be lost, so
+    /// it is repeated until the number is withdrawn.
+    async fn acknowledge(&mut self, enforced: &Snapshot) {
+        let before = std::mem::take(&mut self.acked);
+        let present = enforced.peers().filter(|(_, peer)| !peer.is_away);
+        let waiting = present.filter_map(|(id, peer)| Some((id, peer.policies.sequence?)));
+        for (id, number) in Vec::from_iter(waiting) {
+            let last = before.get(&id).copied();
+            let last = last.filter(|(last, at)| *last == number && at.elapsed() < INTERVAL);
+            if last.is_none() {
+                let sent = self
+                    .node
+                    .gossip(Some(id), ACKS, number.to_be_bytes().into());
+                sent.await.ignore("eight bytes fit");
+            }
+            self.acked
+                .insert(id, last.unwrap_or((number, Instant::now())));
         }
-        for (id, number) in &open {
-            let answer = number.to_be_bytes().into();
-            let sent = self.node.gossip(Some(*id), ANSWERS, answer).await;
-            sent.ignore("eight bytes fit");
-        }
-        self.answered = (open, Instant::now());
     }
 }
 
@@ -159,7 +163,7 @@ impl Reconciler for Enforcer {
     const WAITS: Duration = SLOW_COMMIT;
 
     fn interval(&self) -> Duration {
-        match self.answered.0.is_empty() {
+        match self.acked.is_empty() {
             true => RARELY,
             false => INTERVAL,
         }
@@ -176,7 +180,7 @@ impl Reconciler for Enforcer {
         let enforcement = self.enforcement.clone();
         let has_policies = enforcement.policies().is_some_and(|count| count > 0);
         self.inventory
-            .update(|all| all.set_has_policies(has_policies));
+            .update(|all| all.set_policies(|own| own.exist = has_policies));
         self.changes.mark_unchanged();
         if self.announced.is_some() || enforcement.may_announce() {
             let inventory = self.inventory.snapshot();
@@ -191,8 +195,11 @@ impl Reconciler for Enforcer {
         let inventory = self.inventory.snapshot();
         let is_judging = has_policies && enforcement.progress() > Progress::Reading;
         // The condition says why it fails.
-        if enforcement.enforce().await.is_ok() && is_judging {
-            self.answer(&inventory).await;
+        let is_stuck = enforcement.enforce().await.is_err() && is_judging;
+        self.inventory
+            .update(|all| all.set_policies(|own| own.is_stuck = is_stuck));
+        if is_judging && !is_stuck {
+            self.acknowledge(&inventory).await;
         }
         let left_out = (left_out > 0).then(|| {
             format!(
@@ -253,8 +260,8 @@ impl Reconciler for Meeting {
         });
         let separated = enforcement.separated().map(|(address, node)| {
             format!(
-                "the pod at {address} cannot talk to the pods of {node}, whose router is away and may \
-                 take it for an earlier pod: start that router, or remove the node"
+                "the pod at {address} cannot talk to {node} and its pods, because that node may take it \
+                 for an earlier pod: start its router, see its status, or remove the node"
             )
         });
         Ok(found([(Trouble::PoliciesWaiting, waiting.or(separated))]))
@@ -293,6 +300,7 @@ impl Reconciler for Ports {
 struct Upkeep {
     settings: Arc<Settings>,
     enforcement: Enforcement,
+    node: NodeHandle,
     lost_tables: watch::Receiver<()>,
     /// Whether the stamp waits for the node's other rules.
     is_closed: bool,
@@ -322,6 +330,9 @@ impl Reconciler for Upkeep {
     async fn run(&mut self) -> Findings {
         let enforcement = &self.enforcement;
         self.is_closed = enforcement.restore().await;
+        if enforcement.take_reopened().await {
+            self.node.pods_reopened().await;
+        }
         let has_policies = enforcement.policies().is_some_and(|count| count > 0);
         // Policies know pods by their addresses.
         let unguarded = (has_policies && !self.settings.spoof_guard).then(|| {

@@ -236,9 +236,9 @@ impl PolicyKeeper {
             sets: Vec::new(),
             chains: Vec::new(),
         });
-        match self.is_guarded == Some(true) || !self.separated.is_empty() {
-            true => self.stamped(empty, &self.separated),
-            false => empty,
+        match self.is_guarded {
+            Some(true) => self.stamped(empty, &self.separated),
+            Some(false) | None => empty,
         }
     }
 
@@ -254,6 +254,11 @@ impl PolicyKeeper {
     /// Whether the stamp waits for the node's other rules. Pods may be closed meanwhile.
     pub const fn lacks_stamp(&self) -> bool {
         self.installed.lacks_stamp()
+    }
+
+    /// See [`InstalledTables::take_reopened`].
+    pub const fn take_reopened(&mut self) -> bool {
+        self.installed.take_reopened()
     }
 
     /// Whether frames should need the stamp. `None` if the filters have to stay as they are.

@@ -131,6 +131,12 @@ impl Name {
         })
     }
 
+    /// What is wrong with a manifest of this name.
+    pub(super) fn problem(&self, manifest: &Value) -> Option<String> {
+        let problem = Manifest::read(self, manifest.clone()).problem?;
+        Some(shortened(format!("{self}: {problem}")))
+    }
+
     /// Whether it is that of a policy.
     pub fn is_policy(&self) -> bool {
         self.kind != Kind::Namespace

@@ -2,10 +2,12 @@
 //!
 //! A node that has missed an announcement goes on with its last rules. So this node remembers the
 //! pods that those rules may have. A pod that has the address of one of them, but not its namespace
-//! and labels, exchanges no packet with that node's pods until the node has caught up.
+//! and labels, exchanges no packet with that node until the node has caught up.
 //!
-//! A router may hang or be cut off long before it is missed. So this node announces a *question*, a
-//! number that the others return once their kernels enforce the announcement.
+//! A router may hang or be cut off long before it is missed. So this node announces a sequence
+//! number, which the others acknowledge once their kernels enforce the announcement.
+
+mod owner;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -13,35 +15,37 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use ipnet::IpNet;
-use policy::Pod;
-use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 use wire::PeerId;
 
-use crate::inventory::{Peer, Snapshot, UNHEALTHY};
+use crate::inventory::{Acks, Peer, Snapshot};
+use owner::Owner;
 
 /// A router that hangs may count as present for this long.
-const UNNOTICED: Duration = Duration::from_secs(45);
+const MAX_DETECTION_TIME: Duration = Duration::from_secs(45);
 /// A router that runs has applied an announcement after this time.
-const SPREAD: Duration = Duration::from_secs(1);
-/// Most absences that are told apart. The oldest are joined, which only closes more.
-const MOST_ABSENCES: usize = 16;
-
-/// A pod that has or had an address that a pod of this node can get.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(super) struct Owner {
-    address: IpAddr,
-    /// Digests of its interface's or its node's name, and of what policies select it by.
-    interface: u64,
-    identity: u64,
-}
+const MAX_SPREAD_TIME: Duration = Duration::from_secs(1);
+/// The oldest absences beyond this number are merged, which only closes more.
+const MAX_ABSENCES: usize = 16;
+/// A longer list of addresses would delay the pod's start, so the pod is kept from all other nodes.
+const MAX_UNAWARE: usize = 4096;
 
 /// Nodes that have missed the same announcements.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Absence {
+struct Absence {
     peers: BTreeSet<[u8; 8]>,
     /// The owners that their rules may have.
     known: BTreeSet<Owner>,
+    /// The lowest number whose acknowledgement ends it.
+    #[serde(skip)]
+    sequence: u64,
+}
+
+/// What the next run continues with.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Saved {
+    absences: Vec<Absence>,
+    ended: Vec<Owner>,
 }
 
 /// Addresses between which no packet may pass.
@@ -49,19 +53,36 @@ pub(super) struct Absence {
 pub struct Separated {
     /// Those of this node's pods.
     pub reused: BTreeSet<IpAddr>,
-    /// Those of the pods on the nodes that have not caught up.
-    pub unaware: BTreeSet<IpAddr>,
+    /// Those of the nodes that have not caught up, and of their pods.
+    pub others: BTreeSet<IpAddr>,
+    /// Whether `others` has this node's addresses instead, and all the rest is meant.
+    pub is_inverted: bool,
 }
 
-/// What is known of a node that may have policies.
+/// The state of a peer that may have policies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Judge {
-    Away,
-    /// It answers no question, like weft 0.4.
-    Silent,
-    /// It answers questions, but has not answered the current one.
-    Unconfirmed,
-    Confirmed,
+struct PeerState {
+    /// Whether its router is away, or cannot change its rules.
+    is_away: bool,
+    /// The number that it has acknowledged, or 0. `None` if it sends none, like weft 0.4.
+    acked: Option<u64>,
+}
+
+/// A former owner that present nodes may still have.
+#[derive(Debug, Clone, Copy)]
+struct Ended {
+    until: Instant,
+    /// Whether its address has a new pod. Then an absence has the peers that acknowledge.
+    is_reused: bool,
+}
+
+/// A peer of an absence that is not away.
+#[derive(Debug, Clone, Copy)]
+struct Present {
+    /// When it should have caught up.
+    due: Instant,
+    /// The first number since it is present.
+    sequence: u64,
 }
 
 /// See the module.
@@ -72,33 +93,36 @@ pub(super) struct Reuse {
     last: Option<Arc<Snapshot>>,
     /// This node's pods.
     owners: BTreeSet<Owner>,
-    /// Former owners, each with the time until which a present node may have it.
-    ended: BTreeMap<Owner, Instant>,
+    ended: BTreeMap<Owner, Ended>,
     /// The oldest first.
     absences: Vec<Absence>,
-    /// Those of their nodes that are not away, each with the time when it should have caught up.
-    present: BTreeMap<PeerId, Instant>,
-    /// The next of these times.
+    present: BTreeMap<PeerId, Present>,
+    /// The next time at which one of them is due.
     due: Option<Instant>,
-    /// It changes whenever earlier answers stop counting.
-    question: u64,
-    /// One of the separated addresses, with a node that it is kept from for longer than usual.
-    pub(super) example: Option<(IpAddr, PeerId)>,
+    sequence: u64,
+    /// A separated address, with a node that is late to learn of it.
+    pub(super) late: Option<(IpAddr, PeerId)>,
 }
 
 impl Reuse {
-    /// Continues with the [`absences`](Self::absences) of the last run, whose questions `random` avoids.
-    pub(super) fn new(absences: Vec<Absence>, fixed: Option<IpNet>, random: u64) -> Self {
-        Self {
+    /// Peers may repeat an acknowledgement for the last run, so the numbers begin at random.
+    pub(super) fn new(saved: Saved, fixed: Option<IpNet>, random: u64, now: Instant) -> Self {
+        let mut reuse = Self {
             fixed,
-            absences,
-            question: random,
+            absences: saved.absences,
+            sequence: random / 2,
             ..Self::default()
-        }
+        };
+        reuse.add_ended(saved.ended, now);
+        reuse
     }
 
-    pub(super) fn absences(&self) -> &[Absence] {
-        &self.absences
+    pub(super) fn saved(&self) -> Saved {
+        let ended = self.ended.iter().filter(|(_, ended)| !ended.is_reused);
+        Saved {
+            absences: self.absences.clone(),
+            ended: ended.map(|(owner, _)| *owner).collect(),
+        }
     }
 
     /// Whether [`Self::follow`] may have another result now.
@@ -106,45 +130,50 @@ impl Reuse {
         self.due.is_some_and(|due| due <= now)
     }
 
-    /// The question to announce, while a separation depends on an answer.
-    pub(super) fn question(&self) -> Option<u64> {
+    /// The number to announce, while a separation waits for its acknowledgement.
+    pub(super) fn sequence(&self) -> Option<u64> {
         let is_present = |id: &[u8; 8]| self.present.contains_key(&PeerId(*id));
-        let mut open = self.absences.iter();
-        let is_open = open.any(|one| one.peers.iter().any(is_present) && self.is_mistaken(one));
-        is_open.then_some(self.question)
+        let waits =
+            |one: &Absence| one.peers.iter().any(is_present) && !self.reused(one).is_empty();
+        self.absences.iter().any(waits).then_some(self.sequence)
     }
 
     /// Takes in the inventory. Returns what has to be separated.
-    pub(super) fn follow(&mut self, inventory: &Arc<Snapshot>, now: Instant) -> Vec<Separated> {
-        let judges = self.judges(inventory);
-        if judges.is_empty() {
-            *self = Self::new(Vec::new(), self.fixed, self.question);
+    pub(super) fn follow(
+        &mut self,
+        inventory: &Arc<Snapshot>,
+        acks: &Acks,
+        now: Instant,
+    ) -> Vec<Separated> {
+        let state = |peer: &Peer, id| PeerState {
+            is_away: peer.is_away || peer.policies.is_stuck,
+            acked: (peer.policies.exist).then(|| acks.get(&id).copied().unwrap_or(0)),
+        };
+        // weft 0.4 does not say whether it has policies.
+        let peers = inventory.peers();
+        let peers = peers.filter(|(_, peer)| peer.policies.exist || inventory.policies().exist);
+        let peers: BTreeMap<_, _> = peers.map(|(id, peer)| (id, state(peer, id))).collect();
+        if peers.is_empty() && !inventory.policies().exist {
+            let (fixed, sequence) = (self.fixed, self.sequence);
+            *self = Self {
+                fixed,
+                sequence,
+                ..Self::default()
+            };
             return Vec::new();
         }
         let own = inventory.own_pods();
         let own = own.iter().flat_map(|(pod, port)| Owner::all(pod, port));
         let own = own.collect();
         let moved = self.moved(inventory, &own);
+        self.add_ended(moved, now);
         let fixed = self.fixed;
-        let elsewhere = inventory.peers().flat_map(|(_, peer)| movable(peer, fixed));
-        let is_new = self.set_owners(own, moved, now);
-        self.set_judges(&judges, is_new, elsewhere, now);
-        self.separate(inventory, now)
-    }
-
-    fn judges(&self, inventory: &Snapshot) -> BTreeMap<PeerId, Judge> {
-        let judge = |(id, peer): (PeerId, &Peer)| {
-            let judge = match peer.has_policies {
-                // weft 0.4 does not say whether it has policies.
-                false if !inventory.has_policies() => return None,
-                _ if peer.is_away => Judge::Away,
-                false => Judge::Silent,
-                true if inventory.has_answered(id, self.question) => Judge::Confirmed,
-                true => Judge::Unconfirmed,
-            };
-            Some((id, judge))
+        let elsewhere = || {
+            let peers = inventory.peers();
+            Vec::from_iter(peers.flat_map(|(_, peer)| Owner::fixed(peer, fixed)))
         };
-        inventory.peers().filter_map(judge).collect()
+        self.update(own, &peers, elsewhere, now);
+        self.separate(inventory, now)
     }
 
     /// The pods of other nodes that have lost a fixed address since the last call.
@@ -153,7 +182,8 @@ impl Reuse {
         if let Some(last) = self.last.replace(Arc::clone(inventory)) {
             for (_, both) in inventory.changed_peers(&last) {
                 let [old, new] = both.map(|peer| {
-                    BTreeSet::from_iter(peer.into_iter().flat_map(|it| movable(it, self.fixed)))
+                    let peer = peer.into_iter();
+                    BTreeSet::from_iter(peer.flat_map(|it| Owner::fixed(it, self.fixed)))
                 });
                 moved.extend(old.difference(&new));
             }
@@ -165,127 +195,150 @@ impl Reuse {
         moved
     }
 
-    /// Returns whether a pod has newly got an address that present nodes may mistake.
-    fn set_owners(&mut self, owners: BTreeSet<Owner>, moved: Vec<Owner>, now: Instant) -> bool {
-        let ended = self.owners.difference(&owners).copied().chain(moved);
-        self.ended.extend(ended.map(|one| (one, now + UNNOTICED)));
+    fn add_ended(&mut self, owners: Vec<Owner>, now: Instant) {
+        let (until, is_reused) = (now + MAX_DETECTION_TIME, false);
+        let ended = owners
+            .into_iter()
+            .map(|one| (one, Ended { until, is_reused }));
+        self.ended.extend(ended);
+    }
+
+    /// `elsewhere` lists the other nodes' pods with fixed addresses.
+    fn update(
+        &mut self,
+        owners: BTreeSet<Owner>,
+        peers: &BTreeMap<PeerId, PeerState>,
+        elsewhere: impl Fn() -> Vec<Owner>,
+        now: Instant,
+    ) {
+        self.add_ended(self.owners.difference(&owners).copied().collect(), now);
+        self.ended.retain(|_, ended| now < ended.until);
         self.owners = owners;
-        let mut is_new = false;
-        self.ended.retain(|former, until| {
-            if now + SPREAD < *until && former.is_replaced(&self.owners) {
-                (*until, is_new) = (now + SPREAD, true);
-            }
-            now < *until
-        });
-        is_new
-    }
-
-    /// `elsewhere` has the other nodes' pods with fixed addresses.
-    fn set_judges(
-        &mut self,
-        judges: &BTreeMap<PeerId, Judge>,
-        has_new_reuse: bool,
-        elsewhere: impl Iterator<Item = Owner>,
-        now: Instant,
-    ) {
-        let noted: BTreeSet<_> = self.noted().collect();
-        let is_behind = |(id, judge): &(&PeerId, &Judge)| match judge {
-            Judge::Away => !noted.contains(id) || self.present.contains_key(id),
-            Judge::Silent => false,
-            Judge::Unconfirmed | Judge::Confirmed => has_new_reuse,
+        let is_new = |(former, ended): (&Owner, &Ended)| {
+            !ended.is_reused && former.is_replaced(&self.owners)
         };
-        let behind = judges.iter().filter(is_behind).map(|(id, _)| id.0);
-        self.add_absence(behind.collect(), elsewhere);
-
-        let (before, mut is_asked_anew) = (std::mem::take(&mut self.present), has_new_reuse);
-        for id in self.noted().collect::<BTreeSet<_>>() {
-            if judges.get(&id).is_some_and(|judge| *judge != Judge::Away) {
-                let due = before.get(&id).copied();
-                is_asked_anew |= due.is_none();
-                self.present.insert(id, due.unwrap_or(now + SPREAD));
+        let has_new_reuse = self.ended.iter().any(is_new);
+        let noted = self.noted();
+        for acknowledges in [false, true] {
+            let is_behind = |(id, peer): &(&PeerId, &PeerState)| match peer.is_away {
+                _ if peer.acked.is_some() != acknowledges => false,
+                true => !noted.contains(id) || self.present.contains_key(id),
+                false => acknowledges && has_new_reuse,
+            };
+            let behind: BTreeSet<_> = peers.iter().filter(is_behind).map(|(id, _)| id.0).collect();
+            if !behind.is_empty() {
+                let ended = self.ended.iter();
+                let ended = ended.filter(|(_, ended)| !(acknowledges && ended.is_reused));
+                let known = self.owners.iter().chain(ended.map(|(owner, _)| owner));
+                self.add_absence(behind, known.copied().chain(elsewhere()).collect());
             }
         }
-        self.question = self.question.wrapping_add(is_asked_anew.into());
-        self.end_absences(judges, !is_asked_anew, now);
+        for (former, ended) in &mut self.ended {
+            ended.is_reused |= former.is_replaced(&self.owners);
+        }
+        self.note_present(peers, now);
+        self.end_absences(peers, now);
     }
 
-    fn noted(&self) -> impl Iterator<Item = PeerId> {
+    /// The peers of all absences.
+    fn noted(&self) -> BTreeSet<PeerId> {
         let peers = self.absences.iter().flat_map(|absence| &absence.peers);
-        peers.copied().map(PeerId)
+        peers.copied().map(PeerId).collect()
     }
 
-    fn add_absence(&mut self, peers: BTreeSet<[u8; 8]>, elsewhere: impl Iterator<Item = Owner>) {
-        if peers.is_empty() {
-            return;
+    fn add_absence(&mut self, mut peers: BTreeSet<[u8; 8]>, known: BTreeSet<Owner>) {
+        self.sequence += 1;
+        if let Some(last) = self.absences.pop_if(|last| last.known == known) {
+            peers.extend(last.peers);
         }
-        let known = self.owners.iter().chain(self.ended.keys()).copied();
-        let known = known.chain(elsewhere).collect();
-        match self.absences.last_mut().filter(|last| last.known == known) {
-            Some(last) => last.peers.extend(peers),
-            None => self.absences.push(Absence { peers, known }),
-        }
-        if self.absences.len() > MOST_ABSENCES {
-            let oldest = self.absences.remove(0);
-            self.absences[0].peers.extend(oldest.peers);
-            self.absences[0].known.extend(oldest.known);
+        let sequence = self.sequence;
+        self.absences.push(Absence {
+            peers,
+            known,
+            sequence,
+        });
+        if self.absences.len() > MAX_ABSENCES {
+            let (oldest, next) = (self.absences.remove(0), &mut self.absences[0]);
+            next.peers.extend(oldest.peers);
+            next.known = Owner::merge(&(&next.known | &oldest.known));
         }
     }
 
-    /// Drops the nodes that have caught up. Only those that could mistake a pod have to say so.
-    fn end_absences(
-        &mut self,
-        judges: &BTreeMap<PeerId, Judge>,
-        answers_count: bool,
-        now: Instant,
-    ) {
+    fn note_present(&mut self, peers: &BTreeMap<PeerId, PeerState>, now: Instant) {
+        let (before, mut present) = (std::mem::take(&mut self.present), self.noted());
+        present.retain(|id| peers.get(id).is_some_and(|peer| !peer.is_away));
+        self.sequence += u64::from(present.iter().any(|id| !before.contains_key(id)));
+        let new = Present {
+            due: now + MAX_SPREAD_TIME,
+            sequence: self.sequence,
+        };
+        let with_time = |id| (id, before.get(&id).copied().unwrap_or(new));
+        self.present = present.into_iter().map(with_time).collect();
+    }
+
+    /// Drops the peers that have caught up. Only those that could mistake a pod have to say so.
+    fn end_absences(&mut self, peers: &BTreeMap<PeerId, PeerState>, now: Instant) {
         for mut absence in std::mem::take(&mut self.absences) {
-            let (is_mistaken, mut is_presumed) = (self.is_mistaken(&absence), false);
-            absence.peers.retain(|id| match judges.get(&PeerId(*id)) {
-                None => false,
-                Some(Judge::Away) => true,
-                Some(Judge::Confirmed) if answers_count => false,
-                Some(Judge::Confirmed | Judge::Unconfirmed) if is_mistaken => true,
-                Some(_) => {
-                    let is_early = now < self.present[&PeerId(*id)];
-                    is_presumed |= !is_early;
-                    is_early
+            let (is_mistaken, mut is_presumed) = (!self.reused(&absence).is_empty(), false);
+            absence.peers.retain(|id| {
+                let id = PeerId(*id);
+                let Some(present) = self.present.get(&id) else {
+                    return peers.contains_key(&id);
+                };
+                let valid = absence.sequence.max(present.sequence)..=self.sequence;
+                match peers[&id].acked.filter(|_| is_mistaken) {
+                    Some(acked) => !valid.contains(&acked),
+                    None => {
+                        is_presumed |= present.due <= now;
+                        now < present.due
+                    }
                 }
             });
             if is_presumed {
                 let ended = absence.known.difference(&self.owners);
                 let ended = ended.filter(|former| !former.is_replaced(&self.owners));
-                self.ended.extend(ended.map(|one| (*one, now + UNNOTICED)));
+                self.add_ended(ended.copied().collect(), now);
             }
             self.absences
                 .extend((!absence.peers.is_empty()).then_some(absence));
         }
-        let noted: BTreeSet<_> = self.noted().collect();
+        let noted = self.noted();
         self.present.retain(|id, _| noted.contains(id));
-        self.due = self
-            .present
-            .values()
-            .copied()
-            .filter(|due| now < *due)
-            .min();
+        let due = self.present.values().map(|present| present.due);
+        self.due = due.filter(|due| now < *due).min();
     }
 
     fn separate(&mut self, inventory: &Snapshot, now: Instant) -> Vec<Separated> {
-        let (mut separated, mut example) = (Vec::new(), None);
+        let (mut separated, mut late) = (Vec::new(), None);
         for absence in &self.absences {
-            let (reused, mut unaware) = (self.reused(absence), BTreeSet::new());
-            let Some(first) = reused.first() else {
+            let reused = self.reused(absence);
+            let Some(first) = reused.first().copied() else {
                 continue;
             };
-            for id in absence.peers.iter().copied().map(PeerId) {
-                let is_late = self.present.get(&id).is_none_or(|due| *due <= now);
-                for pod in inventory.peer(id).into_iter().flat_map(|peer| &peer.pods) {
-                    unaware.extend(&pod.addresses);
-                    example = example.or(is_late.then_some((*first, id)));
-                }
+            let ids = absence.peers.iter().copied().map(PeerId);
+            let peers = ids.filter_map(|id| Some((id, inventory.peer(id)?)));
+            // A node without pods judges nothing.
+            let peers = Vec::from_iter(peers.filter(|(_, peer)| !peer.pods.is_empty()));
+            let is_late = |id: &PeerId| self.present.get(id).is_none_or(|one| one.due <= now);
+            let mut ids = peers.iter().map(|(id, _)| *id);
+            late = late.or(ids.find(is_late).map(|id| (first, id)));
+            // A node forwards what it gets at a published port.
+            let unaware = peers.iter().flat_map(|(_, peer)| peer.all_addresses());
+            let unaware = Vec::from_iter(unaware.take(MAX_UNAWARE).copied());
+            let is_inverted = unaware.len() == MAX_UNAWARE;
+            let others: BTreeSet<_> = match is_inverted {
+                true => inventory.own_addresses().copied().collect(),
+                false => unaware.into_iter().collect(),
+            };
+            if !others.is_empty() {
+                separated.push(Separated {
+                    reused,
+                    others,
+                    is_inverted,
+                });
             }
-            separated.extend((!unaware.is_empty()).then_some(Separated { reused, unaware }));
         }
-        self.example = example;
+        self.late = late;
         separated
     }
 
@@ -295,49 +348,6 @@ impl Reuse {
         let former = known.filter(|former| former.is_replaced(&self.owners));
         former.map(|former| former.address).collect()
     }
-
-    fn is_mistaken(&self, absence: &Absence) -> bool {
-        !self.reused(absence).is_empty()
-    }
-}
-
-impl Owner {
-    /// One for each address of a pod. `place` tells it from earlier pods with that address.
-    fn all(pod: &Pod, place: &str) -> impl Iterator<Item = Self> {
-        let short = |bytes: &[u8]| {
-            let long = digest(&SHA256, bytes);
-            u64::from_be_bytes(long.as_ref().first_chunk().copied().unwrap_or_default())
-        };
-        let labels = pod.labels.iter().filter(|(key, _)| *key != UNHEALTHY);
-        // Strings can always be written as JSON.
-        let identity = serde_json::to_vec(&(&pod.namespace, Vec::from_iter(labels)));
-        let identity = short(&identity.unwrap_or_default());
-        let interface = short(place.as_bytes());
-        pod.addresses.iter().map(move |&address| Self {
-            address,
-            interface,
-            identity,
-        })
-    }
-
-    /// Whether one of these has its address, and is neither the same pod nor the same to policies.
-    fn is_replaced(&self, by: &BTreeSet<Self>) -> bool {
-        let [first, last] = [0, u64::MAX].map(|bound| Self {
-            interface: bound,
-            identity: bound,
-            ..*self
-        });
-        let mut successors = by.range(first..=last);
-        successors.any(|one| one.interface != self.interface && one.identity != self.identity)
-    }
-}
-
-/// A peer's pods that have one of the fixed addresses.
-fn movable(peer: &Peer, fixed: Option<IpNet>) -> impl Iterator<Item = Owner> {
-    let is_fixed = move |address| fixed.is_some_and(|fixed| fixed.contains(address));
-    let pods = peer.pods.iter();
-    let pods = pods.filter(move |pod| pod.addresses.iter().any(is_fixed));
-    pods.flat_map(|pod| Owner::all(pod, &pod.node))
 }
 
 #[cfg(test)]

@@ -7,7 +7,9 @@
 //! Where policies may apply, the *gate* closes a container until it is admitted. It also drops ARP,
 //! so the container keeps its first packets.
 
-use hostnet::nft::{Base, Expr, Family, Field, HookPoint, Meta, Table, hash, padded};
+mod other_networks;
+
+use hostnet::nft::{Base, Expr, Family, Field, HookPoint, Meta, Rule, Table, hash, padded};
 use ipnet::IpNet;
 
 use super::guard::{of_interface, router_advertisements};
@@ -16,6 +18,7 @@ use super::{
     SPOOFED_ADDRESS, TableKind, accept, chain, drop_as, filter, is, is_ipv4, is_ipv6, is_not, jump,
     lookup, octets, rule, set, within,
 };
+pub use other_networks::OtherGate;
 
 /// Docker calls its ports `veth` and seven hexadecimal digits. Other programs have other lengths.
 const DOCKER_PREFIX: &[u8] = b"veth";
@@ -85,29 +88,39 @@ fn senders() -> [(Vec<Expr>, u32); 2] {
     [(is_arp, 14), (is_ipv4(), 12)]
 }
 
+/// The rules that drop a subnet's frames from Docker's ports, and those to them, unless the set has the
+/// port.
+fn closed(open: &str, subnet: IpNet) -> [Vec<Rule>; 2] {
+    let closed = |side, (protocol, offset)| {
+        let is_new = vec![Expr::Meta(side), lookup(open, true)];
+        let parts = [
+            docker_port(side),
+            is_new,
+            protocol,
+            within(offset, subnet, is),
+        ];
+        rule([parts.concat(), drop_as(NOT_ADMITTED)].concat())
+    };
+    let (senders, receiver) = match subnet {
+        IpNet::V4(_) => (senders().into(), (is_ipv4(), 16)),
+        IpNet::V6(_) => (vec![(is_ipv6(), 8)], (is_ipv6(), 24)),
+    };
+    let sent = senders.into_iter().map(|one| closed(Meta::InName, one));
+    [sent.collect(), vec![closed(Meta::OutName, receiver)]]
+}
+
 /// A table with only the gate, which has admitted nobody. The rules cannot tell the bridge of a port.
 /// But Docker has no other network in the range.
 pub fn docker_gate(bridge: &str, range: IpNet) -> Table {
-    let closed = |side, (protocol, offset)| {
-        let is_new = vec![Expr::Meta(side), lookup(ADMITTED, true)];
-        let is_own = within(offset, range, is);
-        let parts = [docker_port(side), is_new, protocol, is_own];
-        rule([parts.concat(), drop_as(NOT_ADMITTED)].concat())
-    };
-    let sent = senders().map(|sender| closed(Meta::InName, sender));
-    let received = closed(Meta::OutName, (is_ipv4(), 16));
+    let [sent, received] = closed(ADMITTED, range);
     Table {
         family: Family::Bridge,
         name: TableKind::Containers.name(bridge),
         counters: vec![NOT_ADMITTED.to_owned()],
         sets: vec![set(ADMITTED, &[Field::Interface], [].into())],
         chains: vec![
-            chain("gate_in", filter(HookPoint::PreRouting, -352), sent.into()),
-            chain(
-                "gate_out",
-                filter(HookPoint::PostRouting, 0),
-                vec![received],
-            ),
+            chain("gate_in", filter(HookPoint::PreRouting, -352), sent),
+            chain("gate_out", filter(HookPoint::PostRouting, 0), received),
         ],
     }
 }

@@ -72,6 +72,8 @@ pub struct InstalledTables {
     bridge: Option<String>,
     /// Whether the stamp's chains were left empty.
     lacks_stamp: bool,
+    /// Whether they have been filled since the last [`Self::take_reopened`].
+    has_reopened: bool,
 }
 
 impl InstalledTables {
@@ -91,6 +93,7 @@ impl InstalledTables {
             probed: Instant::now(),
             bridge: None,
             lacks_stamp: false,
+            has_reopened: false,
         })
     }
 
@@ -104,6 +107,11 @@ impl InstalledTables {
     /// Whether the stamp waits for the node's other rules.
     pub const fn lacks_stamp(&self) -> bool {
         self.lacks_stamp
+    }
+
+    /// Whether the stamp has begun or returned since the last call.
+    pub const fn take_reopened(&mut self) -> bool {
+        std::mem::replace(&mut self.has_reopened, false)
     }
 
     /// A new table does not stamp yet. If it still exists after the other rules were seen, no flush
@@ -121,6 +129,8 @@ impl InstalledTables {
         if !exists || !self.has_other_rules()? {
             stamp::suspend(table.to_mut());
             self.lacks_stamp = true;
+        } else {
+            self.has_reopened = true;
         }
         Ok(table)
     }

@@ -24,9 +24,9 @@ use super::leftovers::{Flows, clear_portmap, redirect_flows};
 use super::route_counters::{ByElement, RouteCounters, Totals};
 use crate::rules::switch::{ADMITTED, SWITCHED, SWITCHED_TOTAL, USED};
 use crate::rules::{
-    ContainerRules, Edge, IpFamily, LEFT, LOOPBACK_INDEX, NETWORKS, OWN, OuterInterfaces,
-    PeerRoutes, PodInterface, ROUTED, RuleSettings, SELECTED, SwitchedPeers, TableKind,
-    VETH_PREFIX, peer_routes,
+    ContainerRules, Edge, IpFamily, LEFT, LOOPBACK_INDEX, NETWORKS, OWN, OtherGate,
+    OuterInterfaces, PeerRoutes, PodInterface, ROUTED, RuleSettings, SELECTED, SwitchedPeers,
+    TableKind, VETH_PREFIX, peer_routes,
 };
 
 /// The packet rules of a node.
@@ -38,6 +38,7 @@ pub struct RulesKeeper {
     outer: OuterInterfaces,
     routes: PeerRoutes,
     containers: ContainerRules,
+    other_gate: OtherGate,
     /// By [`NextHop`].
     carried: [RouteCounters; 2],
     /// [`SWITCHED_TOTAL`] when the counters of the VXLAN devices were last read.
@@ -119,6 +120,7 @@ impl RulesKeeper {
             outer: OuterInterfaces::default(),
             routes: PeerRoutes::default(),
             containers: ContainerRules::default(),
+            other_gate: OtherGate::default(),
             carried: Default::default(),
             switched_total: None,
             knows_way_back: true,
@@ -189,8 +191,9 @@ impl RulesKeeper {
             self.containers,
             self.knows_way_back,
         );
+        let [_, packets, docker, _] = &mut tables;
+        self.other_gate.add_to(docker);
         if lacks_bridge_tables() {
-            let [_, packets, ..] = &mut tables;
             packets.chains.push(self.settings.encapsulated_floods());
         }
         tables
@@ -476,6 +479,18 @@ impl RulesKeeper {
         let before = self.containers;
         change(&mut self.containers);
         match self.containers != before && self.is_installed {
+            true => self.apply(Vec::new()),
+            false => Ok(()),
+        }
+    }
+
+    /// Replaces the gate of Docker's other networks. Before [`RulesKeeper::assert`], it is only noted.
+    ///
+    /// # Errors
+    /// As [`RulesKeeper::assert`].
+    pub fn set_other_gate(&mut self, gate: OtherGate) -> Result<(), NftError> {
+        let is_new = std::mem::replace(&mut self.other_gate, gate) != self.other_gate;
+        match is_new && self.is_installed {
             true => self.apply(Vec::new()),
             false => Ok(()),
         }

@@ -17,8 +17,8 @@ use super::keeper::RulesKeeper;
 use super::route_counters::Totals;
 use crate::conditions::Conditions;
 use crate::rules::{
-    ContainerRules, DockerShare, Edge, HostAccess, IpFamily, OuterInterfaces, PeerRoutes,
-    PodInterface, RuleSettings, SwitchedPeers,
+    ContainerRules, DockerShare, Edge, HostAccess, IpFamily, OtherGate, OuterInterfaces,
+    PeerRoutes, PodInterface, RuleSettings, SwitchedPeers,
 };
 use crate::settings::Settings;
 use crate::shared::Shared;
@@ -129,6 +129,11 @@ impl PacketRules {
     pub async fn set_gated(&self, is_gated: bool) {
         let set = move |all: &mut ContainerRules| all.is_gated = is_gated;
         self.change(move |rules| rules.change_containers(set)).await;
+    }
+
+    /// Replaces the gate of Docker's other networks.
+    pub async fn set_other_gate(&self, gate: OtherGate) {
+        self.change(move |rules| rules.set_other_gate(gate)).await;
     }
 
     /// Says whether any node has containers of Docker or Podman.

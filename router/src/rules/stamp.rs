@@ -3,13 +3,17 @@
 //!
 //! Each chain is the last of its hook, so no other program can overwrite the stamp. A frame for this
 //! machine loses it again right after the bridge's filter, because routing rules compare whole marks.
+//!
+//! A flush is not atomic for packets. Recent kernels first empty all maps, and then unhook the chains
+//! one by one, the oldest table's first. So a rule stamps only while the map [`ALIVE`] has its element.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use hostnet::errors::ResultExt as _;
 use hostnet::nft::{
-    Base, Chain, Expr, Family, HookPoint, Meta, Nft, NftError, Observed, Table, padded,
+    Base, Chain, Element, Expr, Family, Field, HookPoint, Meta, Nft, NftError, Observed, Register,
+    Set, Table, Verdict, padded,
 };
 use hostnet::stamp::STAMP;
 use hostnet::tc::{FilterQdisc, Hook};
@@ -18,12 +22,14 @@ use wire::Mac;
 
 use super::forwarding::LAST_CHAIN;
 use super::switch::to_group;
-use super::{SwitchedPeers, TableKind, VETH_PREFIX, accept, chain, filter, is, load, rule};
+use super::{SwitchedPeers, TableKind, VETH_PREFIX, accept, chain, filter, is, load, rule, set};
 
 /// The start of the chains' names.
 const PREFIX: &str = "stamp_";
 /// The chain that both tables have.
 const FORWARDED: &str = "stamp_forwarded";
+/// A map with one element.
+const ALIVE: &str = "stamp_alive";
 /// The plugin `bandwidth` has run by this time after a pod's start. It fails beside a `clsact`.
 const PLUGINS_DONE: Duration = Duration::from_secs(2);
 
@@ -31,30 +37,29 @@ const PLUGINS_DONE: Duration = Duration::from_secs(2);
 /// of IP.
 pub fn add_chains([packets, frames]: &mut [Table; 2], (bridge, mac): (&str, Mac), by_ip: bool) {
     let last = |name, at, rules| chain(name, filter(at, i32::MAX), rules);
-    let stamp = |value| mark(!STAMP, value);
-    let on_bridge = |side, value| {
-        let condition = vec![Expr::Meta(side), is(&padded(bridge))];
-        vec![rule([condition, stamp(value)].concat())]
-    };
-    let unstamped = on_bridge(Meta::InName, 0);
+    let stamp = [&is_alive()[..], &mark(!STAMP, STAMP)].concat();
+    let on_bridge = |side| vec![Expr::Meta(side), is(&padded(bridge))];
+    let unstamped = rule([on_bridge(Meta::InName), mark(!STAMP, 0)].concat());
+    let routed = vec![
+        rule([on_bridge(Meta::OutName), stamp.clone(), vec![accept()]].concat()),
+        // A pod's packet has passed the bridge's filter before it was judged.
+        rule([&is_alive()[..], &[accept()]].concat()),
+        rule([on_bridge(Meta::InName), vec![Expr::Verdict(Verdict::Drop)]].concat()),
+    ];
     packets.chains.extend([
         // Before the hook with which `br_netfilter` skips the others.
         chain(
             "stamp_removed",
             filter(HookPoint::PreRouting, i32::MIN),
-            unstamped,
+            vec![unstamped],
         ),
-        last(
-            FORWARDED,
-            HookPoint::PostRouting,
-            on_bridge(Meta::OutName, STAMP),
-        ),
+        last(FORWARDED, HookPoint::PostRouting, routed),
     ]);
     // This hook cannot tell one network's bridge from another's, so it leaves IP to the `inet` table.
     let of_ip = [[0x08, 0x00], [0x86, 0xdd]].into_iter().filter(|_| by_ip);
     let of_ip = of_ip.map(|kind| rule([load(Base::Link, 12, 2), is(&kind), accept()]));
-    let forwarded = of_ip.chain([rule(stamp(STAMP))]).collect();
-    let stamped = |condition: &[Expr]| rule([condition, &stamp(STAMP)].concat());
+    let forwarded = of_ip.chain([rule(stamp.clone())]).collect();
+    let stamped = |condition: &[Expr]| rule([condition, &stamp].concat());
     let [to_bridge, of_bridge] = [0, 6].map(|at| stamped(&[load(Base::Link, at, 6), is(&mac.0)]));
     let received = vec![to_bridge, stamped(&to_group())];
     frames.chains.extend([
@@ -62,6 +67,22 @@ pub fn add_chains([packets, frames]: &mut [Table; 2], (bridge, mac): (&str, Mac)
         last("stamp_received", HookPoint::Input, received),
         last("stamp_sent", HookPoint::Output, vec![of_bridge]),
     ]);
+    let element = Element {
+        value: vec![0; 4],
+        ..vec![0; 4].into()
+    };
+    let alive = Set {
+        value: vec![Field::Number],
+        ..set(ALIVE, &[Field::Ipv4], [element].into())
+    };
+    packets.sets.push(alive.clone());
+    frames.sets.push(alive);
+}
+
+fn is_alive() -> [Expr; 2] {
+    let (map, key, to) = (ALIVE.to_owned(), Register::FIRST, Register::FIRST);
+    let value = vec![0; 4];
+    [Expr::Constant { value, to }, Expr::Find { map, key, to }]
 }
 
 /// Keeps these bits of the packet's mark, and sets others.
@@ -100,6 +121,16 @@ pub(super) fn has_other_rules(nft: &mut Nft, bridge: &str) -> Result<bool, NftEr
     let (name, large) = (TableKind::Main.name(bridge), SwitchedPeers::set_names());
     let main = nft.observe_without(Family::Inet, &name, &large)?;
     Ok(main.is_some_and(|main| !main.is_copy() && main.chains.contains_key(LAST_CHAIN)))
+}
+
+/// Whether the bridge needs the stamp. If that cannot be read, it counts as needed.
+pub fn has_filters(bridge: &str) -> bool {
+    let read = || -> Result<_, NetlinkError> {
+        let mut netlink = Netlink::open()?;
+        let bridge = netlink.link(bridge)?;
+        bridge.map_or(Ok(false), |link| netlink.needs_stamp(&link, link.index))
+    };
+    read().unwrap_or(true)
 }
 
 /// Gives the filter to an interface that is about to join the bridge.

@@ -43,6 +43,24 @@ const EVENTS: &[[&str; 2]] = &[
     ["ip link set eth0 down", "ip link set eth0 up; ip route replace default via 192.0.2.254"],
 ];
 
+/// Counts the packets that reach the LAN from `jailed`, and from `payer` without the gateway.
+struct Outside<'a>(&'a Lan, [Forbidden; 2]);
+
+impl<'a> Outside<'a> {
+    fn new(lan: &'a Lan) -> Self {
+        let counter = |rest| {
+            let rule = format!("icmp type echo-request ip length {rest}");
+            Forbidden::matching(&lan.netns(), [rule])
+        };
+        Self(lan, ["128", "228 ip saddr != 192.0.2.1"].map(counter))
+    }
+
+    fn assert_none(&mut self) {
+        let Self(_, counted) = std::mem::replace(self, Self::new(self.0));
+        counted.into_iter().for_each(Forbidden::assert_none);
+    }
+}
+
 /// Starts a container that pings an address 50 times a second, with a length that tells who it is.
 fn pinger(name: &str, label: &str, length: u8, address: &str) -> String {
     let ping = format!("while :; do ping -q -i 0.02 -s {length} {address}; sleep 0.1; done");
@@ -74,7 +92,7 @@ fn start(hosts: &[Host<'_>; 2]) {
 }
 
 /// Overlaps 4 to 8 events. After a reboot, the containers restart before the router.
-fn play(hosts: &mut [Host<'_>; 2], number: u64) {
+fn play(hosts: &mut [Host<'_>; 2], number: u64, outside: &mut Outside<'_>) {
     let mut random = ChaCha8Rng::seed_from_u64(number);
     let mut below = |end: usize| random.next_u32() as usize % end;
     let mut open: [Option<&str>; 2] = [None; 2];
@@ -92,12 +110,15 @@ fn play(hosts: &mut [Host<'_>; 2], number: u64) {
                 hosts[at].boot();
             }
             None => {
-                println!("history {number}: the client's address is reused");
+                println!("history {number}: the client is replaced");
                 hosts[1].until("docker ps");
+                let before = hosts[1].address("client");
                 hosts[1].run(&swap_client());
+                println!("from {before} to {}", hosts[1].address("client"));
             }
         }
         sleep(Duration::from_millis([0, 100, 500, 2000][below(4)]));
+        outside.assert_none();
     }
     for (host, repair) in hosts.iter().zip(open) {
         host.run(repair.unwrap_or_default());
@@ -130,22 +151,19 @@ fn numbers() -> Range<u64> {
 fn no_history_lets_a_forbidden_packet_pass() {
     let lan = Lan::new();
     let mut hosts = lan.hosts("docker");
-    let outside = || {
-        let ping = "icmp type echo-request ip length";
-        [
-            format!("{ping} 128"),
-            format!("{ping} 228 ip saddr != 192.0.2.1"),
-        ]
-        .map(|rule| Forbidden::matching(&lan.netns(), [rule]))
-    };
-    let mut forbidden = outside();
+    let mut outside = Outside::new(&lan);
     start(&hosts);
     await_recovery(&hosts);
+    assert_no_stranger(&hosts[0], 0);
+    // The probe sees a ping.
+    hosts[1].run(&format!("docker exec client ping -c 1 {DB}"));
+    assert_ne!(hosts[0].run(LEAKS), "");
+    hosts[0].run("docker restart db");
+    outside.assert_none();
     for number in numbers() {
-        play(&mut hosts, number);
+        play(&mut hosts, number, &mut outside);
         await_recovery(&hosts);
         assert_no_stranger(&hosts[0], number);
-        let counted = std::mem::replace(&mut forbidden, outside());
-        counted.into_iter().for_each(Forbidden::assert_none);
+        outside.assert_none();
     }
 }

@@ -75,3 +75,37 @@ fn proxy_and_other_networks_are_judged() {
     host.run("sed -i 's/ingress: .*/ingress: [{ports: [{port: 80}]}]}}/' /srv/policies/all.yaml");
     host.until("docker run --rm --network weft box wget -T 2 -qO- 192.0.2.1:8080");
 }
+
+#[test]
+#[ignore = "needs a Docker host: .ci/full"]
+fn other_network_is_closed_at_a_boot_and_while_the_router_is_stopped() {
+    let lan = Lan::new();
+    let [mut host] = lan.hosts("docker");
+    start(&host);
+    // Docker takes the default route from the first network by name.
+    let create = |name: &str| {
+        let create = WEB
+            .replace("run -d", "create")
+            .replace("--name web", "--name $name");
+        format!("name={name}; {create}; docker network connect aaa $name")
+    };
+    host.run(&format!("docker network create aaa; {}", create("web")));
+    host.run("docker run -d --restart always --network aaa --name plain box; docker start web");
+    host.until("docker exec web wget -T 2 -qO- db");
+    let leaks = Forbidden::matching(&lan.netns(), ["udp dport 81"]);
+    let plain_is_open = "docker exec plain ping -c 1 -W 1 192.0.2.254";
+    host.run(&format!(
+        "systemctl stop weft; {}; docker start late; sleep 2; {plain_is_open}; systemctl start weft",
+        create("late")
+    ));
+    host.until("docker exec late wget -T 2 -qO- db");
+
+    host.run("systemctl disable weft");
+    host.boot();
+    host.until("docker exec web true");
+    host.run("sleep 2; systemctl start weft");
+    host.until(&format!(
+        "docker exec web wget -T 2 -qO- db; {plain_is_open}"
+    ));
+    leaks.assert_none();
+}

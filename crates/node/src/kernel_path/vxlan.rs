@@ -175,20 +175,23 @@ impl VxlanPaths {
     fn update_unlinked(&mut self, unlinked: BTreeMap<PeerId, Eligibility>, now: Duration) {
         let address = |id| Some(self.peers.get(id)?.admitted()?.router.ip());
         let mut untaken: BTreeSet<_> = unlinked.keys().filter_map(address).collect();
+        let mut linked = BTreeSet::new();
         if !untaken.is_empty() {
-            let others = self
-                .peers
-                .iter()
-                .filter(|(id, _)| !unlinked.contains_key(id));
-            for taken in others.filter_map(|(_, peer)| peer.linked_at()) {
-                untaken.remove(&taken);
+            let others = self.peers.iter();
+            for (_, peer) in others.filter(|(id, _)| !unlinked.contains_key(id)) {
+                if let Some(taken) = peer.linked_at() {
+                    untaken.remove(&taken);
+                    linked.extend(peer.name.clone());
+                }
             }
         }
-        // A machine that was installed again has another identity.
+        // A machine that was installed again has another identity, at its address or under its name.
         let is_replaced = |vtep: &Vtep| !untaken.contains(&vtep.router.ip());
         for (id, eligibility) in unlinked {
             self.change_path(id, |peer| {
                 let has_expired = peer.name.is_none() && now >= ADOPTED_PATH_TIMEOUT;
+                let has_namesake = peer.name.as_ref().is_some_and(|name| linked.contains(name));
+                let is_replaced = |vtep| has_namesake || is_replaced(vtep);
                 match has_expired || peer.admitted().is_some_and(is_replaced) {
                     true => peer.update(Eligibility::Forbidden(Reason::NoLink), now),
                     false => peer.update(eligibility, now),

@@ -1,18 +1,18 @@
 //! Makes the containers in Docker's network pods of this node.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use hostnet::errors::ResultExt as _;
-use ipnet::IpNet;
 use wire::Trouble;
 
 use super::Follower;
 use crate::docker::api::{Docker, DockerError};
 use crate::docker::state::DockerState;
-use crate::docker::{Listed, Network};
+use crate::docker::{Endpoint, Listed, Network};
 use crate::endpoints::Container;
 use crate::host::Host;
+use crate::rules::OtherGate;
 
 /// The subject of the condition for containers that cannot be admitted.
 const HELD: &str = "Docker";
@@ -39,12 +39,16 @@ impl Follower {
                 .iter()
                 .filter_map(|one| Some((one, network.containers.get(&one.id)?)))
         };
-        self.gate(all).await;
-        let members = running().map(|(one, _)| one).collect();
-        let mut others = self.other_addresses(docker, members).await?;
+        let others = self.other_networks(docker, listed).await?;
+        self.gate(all, &others).await;
+        // A network lists an address before the container does.
+        let other_addresses = |id| {
+            let endpoints = others.iter().filter_map(|other| other.containers.get(id));
+            endpoints.flat_map(Endpoint::addresses).collect()
+        };
         let containers = running().filter_map(|(one, endpoint)| {
             Some(Container {
-                other_addresses: others.remove(&one.id).unwrap_or_default(),
+                other_addresses: other_addresses(&one.id),
                 ..one.container(endpoint, &self.inspected.names(one, &network.name))?
             })
         });
@@ -60,6 +64,10 @@ impl Follower {
         let is_complete =
             running().filter(|(one, _)| one.has_started()).count() == network.containers.len();
         let held = self.handles.endpoints.set_docker(containers, ports).await;
+        self.handles
+            .rules
+            .set_other_gate(OtherGate::default())
+            .await;
         let is_waiting = is_waiting || held.is_some();
         let conditions = &self.handles.conditions;
         match held {
@@ -74,39 +82,35 @@ impl Follower {
 
     /// Closes new containers until they are admitted, if it matters who they are: with policies, and
     /// with several projects, whose names must not mix.
-    async fn gate(&mut self, all: &[Listed]) {
+    async fn gate(&mut self, all: &[Listed], others: &[Network]) {
         let projects: BTreeSet<_> = all.iter().filter_map(Listed::project).collect();
         self.save(DockerState {
             has_projects: projects.len() > 1,
+            other_subnets: others.iter().flat_map(Network::subnets).collect(),
             ..self.state.clone()
         });
         let is_gated = self.state.is_gated(&self.handles.settings);
         self.handles.rules.set_gated(is_gated).await;
     }
 
-    /// The addresses that these containers have in Docker's own networks, by their IDs.
-    async fn other_addresses(
+    /// With policies, Docker's own networks that these containers are in.
+    async fn other_networks(
         &self,
         docker: &mut Docker,
-        members: Vec<&Listed>,
-    ) -> Result<BTreeMap<String, Vec<IpNet>>, DockerError> {
-        let settings = &self.handles.settings;
-        let mut found: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        members: &[Listed],
+    ) -> Result<Vec<Network>, DockerError> {
+        let (settings, mut found) = (&self.handles.settings, Vec::new());
         if settings.policies.is_none() {
             return Ok(found);
         }
-        let mut names: BTreeSet<_> = members.into_iter().flat_map(Listed::all_networks).collect();
+        let mut names: BTreeSet<_> = members.iter().flat_map(Listed::all_networks).collect();
         names.remove(settings.network.as_str());
         // Each of weft's networks has its own policies.
         for sibling in control::Network::on_this_host() {
             names.remove(sibling.as_str());
         }
         for name in names {
-            // The network lists an address before the container does.
-            let network = docker.network(name).await?.unwrap_or_default();
-            for (id, endpoint) in network.containers {
-                found.entry(id).or_default().extend(endpoint.addresses());
-            }
+            found.extend(docker.network(name).await?);
         }
         Ok(found)
     }

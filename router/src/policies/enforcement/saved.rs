@@ -7,14 +7,14 @@ use std::time::{Duration, Instant};
 
 use control::AttachmentRef;
 use hostnet::errors::ResultExt as _;
-use hostnet::{Netlink, NetlinkError};
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 use super::{Enforcement, Guard, Progress};
 use crate::conditions::Conditions;
 use crate::inventory::{Inventory, OwnPod, Snapshot};
-use crate::policies::Policies;
+use crate::policies::{Policies, reuse};
+use crate::rules::stamp::has_filters;
 use crate::settings::Settings;
 use crate::shared::random;
 use crate::shortcuts::Shortcut;
@@ -53,16 +53,6 @@ pub(super) fn load(state_dir: &Path, policies: &mut Policies) -> bool {
         tracing::warn!(dir = %state_dir.display(), "cannot read the saved policies");
     }
     restored == Some(true)
-}
-
-/// If that cannot be read, they count as present, so that they are not removed.
-fn has_filters(bridge: &str) -> bool {
-    let read = || -> Result<_, NetlinkError> {
-        let mut netlink = Netlink::open()?;
-        let bridge = netlink.link(bridge)?;
-        bridge.map_or(Ok(false), |link| netlink.needs_stamp(&link, link.index))
-    };
-    read().unwrap_or(true)
 }
 
 impl Enforcement {
@@ -152,10 +142,12 @@ impl Enforcement {
             self.enforce()
                 .await
                 .ignore("the condition says why it failed");
-            let now = self.reuse.lock().absences().to_vec();
+            let now = self.reuse.lock().saved();
             if absences.as_ref() != Some(&now) {
                 match serde_json::to_vec(&now) {
-                    Ok(content) if !now.is_empty() => state.store(StateFile::Absences, content),
+                    Ok(content) if now != reuse::Saved::default() => {
+                        state.store(StateFile::Absences, content)
+                    }
                     _ => state.remove(StateFile::Absences),
                 }
                 absences = Some(now);

@@ -1,10 +1,7 @@
-use std::iter::empty;
-
 use proptest::collection::vec;
 use proptest::prelude::*;
 
 use super::*;
-use crate::inventory::News;
 use crate::inventory::tests::{announced, own_pod, range};
 
 type Pods = BTreeMap<IpAddr, Owner>;
@@ -19,43 +16,65 @@ enum Event {
     Away(usize),
     /// It is back, but has read nothing yet.
     Return(usize),
-    /// It applies the last announcement, and answers its question.
+    /// It applies the last announcement, and acknowledges it.
     CatchUp(usize),
+    /// This router starts again from its file, and misses all others at first.
+    Restart,
 }
 
 /// Another node.
 #[derive(Debug, Clone, Default)]
 struct Other {
     rules: Pods,
-    answer: Option<u64>,
+    acked: u64,
     is_away: bool,
     is_stuck: bool,
+    /// Whether it runs weft 0.4.
+    is_old: bool,
 }
 
-/// With one a second, they take less than [`UNNOTICED`].
+/// With one a second, they take less than [`MAX_DETECTION_TIME`].
 fn events() -> impl Strategy<Value = Vec<Event>> {
     let event = prop_oneof![
-        6 => (0..3_u8, proptest::option::of(0..3_u64)).prop_map(|(at, is)| Event::Pod(at, is)),
-        1 => (0..3_usize).prop_map(Event::Hang),
-        1 => (0..3_usize).prop_map(Event::Away),
-        1 => (0..3_usize).prop_map(Event::Return),
-        2 => (0..3_usize).prop_map(Event::CatchUp),
+        12 => (0..3_u8, proptest::option::of(0..3_u64)).prop_map(|(at, is)| Event::Pod(at, is)),
+        2 => (0..3_usize).prop_map(Event::Hang),
+        2 => (0..3_usize).prop_map(Event::Away),
+        2 => (0..3_usize).prop_map(Event::Return),
+        4 => (0..3_usize).prop_map(Event::CatchUp),
+        1 => Just(Event::Restart),
     ];
     vec(event, 0..40)
 }
 
 fn follow(reuse: &mut Reuse, pods: &Pods, others: &[Other], now: Instant) {
-    let judges = (0..).zip(others).map(|(id, other)| {
-        let judge = match other.answer {
-            _ if other.is_away => Judge::Away,
-            Some(answer) if answer == reuse.question => Judge::Confirmed,
-            _ => Judge::Unconfirmed,
-        };
-        (PeerId([id; 8]), judge)
+    let peers = (0..).zip(others).map(|(id, other)| {
+        let (is_away, acked) = (other.is_away, (!other.is_old).then_some(other.acked));
+        (PeerId([id; 8]), PeerState { is_away, acked })
     });
-    let judges = judges.collect();
-    let is_new = reuse.set_owners(pods.values().copied().collect(), Vec::new(), now);
-    reuse.set_judges(&judges, is_new, empty(), now);
+    reuse.update(
+        pods.values().copied().collect(),
+        &peers.collect(),
+        Vec::new,
+        now,
+    );
+}
+
+fn restart(reuse: &Reuse, now: Instant) -> Reuse {
+    let file = serde_json::to_vec(&reuse.saved()).unwrap();
+    let random = 2 * reuse.sequence + 1000;
+    Reuse::new(serde_json::from_slice(&file).unwrap(), None, random, now)
+}
+
+fn pod(identity: u64) -> Pods {
+    let (address, interface) = (IpAddr::from([10, 32, 0, 2]), identity);
+    Pods::from([(
+        address,
+        Owner {
+            address,
+            interface,
+            identity,
+        },
+    )])
 }
 
 fn kept_from(reuse: &Reuse, id: u8) -> BTreeSet<IpAddr> {
@@ -66,7 +85,7 @@ fn kept_from(reuse: &Reuse, id: u8) -> BTreeSet<IpAddr> {
 
 proptest! {
     #[test]
-    fn pod_is_kept_from_each_node_that_mistakes_it_until_that_answers(events in events()) {
+    fn pod_is_kept_from_each_node_that_mistakes_it_until_that_acknowledges(events in events()) {
         let (mut reuse, mut now) = (Reuse::default(), Instant::now());
         let (mut pods, mut others) = (Pods::new(), vec![Other::default(); 3]);
         for (interface, event) in (0..).zip(events) {
@@ -81,6 +100,11 @@ proptest! {
                 Event::Away(id) => (others[id].is_away, others[id].is_stuck) = (true, true),
                 Event::Return(id) => others[id].is_away = false,
                 Event::CatchUp(id) => (others[id].is_away, others[id].is_stuck) = (false, false),
+                Event::Restart => {
+                    reuse = restart(&reuse, now);
+                    let away = Other { is_away: true, ..Other::default() };
+                    follow(&mut reuse, &pods, &vec![away; 3], now);
+                }
             }
             for _ in 0..2 {
                 follow(&mut reuse, &pods, &others, now);
@@ -92,53 +116,73 @@ proptest! {
                     prop_assert!(mistaken.is_subset(&kept_from(&reuse, id)), "{id}: {reuse:?}");
                 }
                 for other in others.iter_mut().filter(|other| !other.is_stuck) {
-                    (other.rules, other.answer) = (pods.clone(), reuse.question());
+                    (other.rules, other.acked) = (pods.clone(), reuse.sequence().unwrap_or(other.acked));
                 }
             }
             for (id, _) in (0..).zip(&others).filter(|(_, other)| !other.is_stuck) {
                 prop_assert_eq!(kept_from(&reuse, id), BTreeSet::new());
             }
-            now += SPREAD;
+            now += MAX_SPREAD_TIME;
         }
     }
 }
 
 #[test]
 fn router_that_is_missed_late_may_have_a_pod_that_has_ended() {
-    let address = IpAddr::from([10, 32, 0, 2]);
-    let pods = |identity| {
-        let interface = identity;
-        let owner = Owner {
-            address,
-            interface,
-            identity,
-        };
-        Pods::from([(address, owner)])
-    };
     let present = [Other::default()];
     let away = [Other {
         is_away: true,
         ..Other::default()
     }];
-    for (missed_after, is_kept) in [(UNNOTICED / 2, true), (UNNOTICED, false)] {
+    for (missed_after, is_kept) in [(MAX_DETECTION_TIME / 2, true), (MAX_DETECTION_TIME, false)] {
         let (mut reuse, start) = (Reuse::default(), Instant::now());
-        follow(&mut reuse, &pods(1), &present, start);
+        follow(&mut reuse, &pod(1), &present, start);
         follow(&mut reuse, &Pods::new(), &present, start);
         follow(&mut reuse, &Pods::new(), &away, start + missed_after);
-        let file = serde_json::to_vec(reuse.absences()).unwrap();
-        let mut restarted = Reuse::new(serde_json::from_slice(&file).unwrap(), None, 7);
-        follow(&mut restarted, &pods(2), &away, start + UNNOTICED * 2);
-        assert_eq!(kept_from(&restarted, 0).contains(&address), is_kept);
+        follow(&mut reuse, &pod(2), &away, start + MAX_DETECTION_TIME * 2);
+        assert_eq!(!kept_from(&reuse, 0).is_empty(), is_kept);
     }
 }
 
 #[test]
-fn fixed_address_of_another_node_is_kept_from_a_third_until_it_answers() {
+fn last_release_is_separated_once_it_is_missed() {
+    let (mut reuse, start) = (Reuse::default(), Instant::now());
+    let mut old = [Other {
+        is_old: true,
+        ..Other::default()
+    }];
+    follow(&mut reuse, &pod(1), &old, start);
+    follow(&mut reuse, &pod(2), &old, start);
+    assert!(kept_from(&reuse, 0).is_empty());
+    old[0].is_away = true;
+    follow(&mut reuse, &pod(2), &old, start + MAX_DETECTION_TIME / 2);
+    assert!(!kept_from(&reuse, 0).is_empty());
+}
+
+#[test]
+fn peer_that_never_acknowledges_costs_bounded_memory() {
+    let (mut reuse, mut now) = (Reuse::default(), Instant::now());
+    let mut others = [Other::default()];
+    for identity in 1..200 {
+        follow(&mut reuse, &pod(identity), &others, now);
+        now += MAX_SPREAD_TIME;
+    }
+    let known = reuse.absences.iter().map(|absence| absence.known.len());
+    assert!(known.sum::<usize>() <= 2 * MAX_ABSENCES);
+
+    // An older number still ends the absences up to it.
+    others[0].acked = reuse.absences[MAX_ABSENCES - 2].sequence;
+    follow(&mut reuse, &pod(199), &others, now);
+    assert_eq!(reuse.absences.len(), 1);
+}
+
+#[test]
+fn fixed_address_of_another_node_is_kept_from_a_third_until_it_acknowledges() {
     const FIXED: &str = "10.32.0.50";
     const SERVER: &str = "10.40.0.2";
     let node = |number: u8, pods: &[(&str, &str)]| {
         let mut node = Snapshot::new(format!("n{number}").parse().unwrap(), range(), false);
-        node.set_has_policies(true);
+        node.set_policies(|own| own.exist = true);
         for (namespace, address) in pods {
             let (attachment, pod) = own_pod(namespace, "pod", address);
             node.add_pod(attachment, pod);
@@ -147,29 +191,30 @@ fn fixed_address_of_another_node_is_kept_from_a_third_until_it_answers() {
     };
     let of = |number, pods: &[_]| announced(number, node(number, pods).announcements());
     for (namespace, is_kept) in [("guest", true), ("trusted", false)] {
-        let mut reuse = Reuse::new(Vec::new(), "10.32.0.0/16".parse().ok(), 7);
-        let mut follow = |own: &mut Snapshot| {
-            let separated = reuse.follow(&Arc::new(own.clone()), Instant::now());
-            if own.question() != reuse.question() {
-                own.set_question(reuse.question());
-            }
-            separated
+        let (fixed, now) = ("10.32.0.0/16".parse().ok(), Instant::now());
+        let mut reuse = Reuse::new(Saved::default(), fixed, 70, now);
+        let mut follow = |own: &Snapshot, acked| {
+            let acks = [(PeerId([3; 8]), acked)].into();
+            let separated = reuse.follow(&Arc::new(own.clone()), &acks, now);
+            (separated, reuse.sequence().unwrap_or_default())
         };
         let mut own = node(1, &[]);
         own.update_peers([of(2, &[("trusted", FIXED)]), of(3, &[("db", SERVER)])]);
-        follow(&mut own);
+        follow(&own, 0);
         own.update_peers([of(2, &[])]);
-        follow(&mut own);
+        follow(&own, 0);
         let (attachment, pod) = own_pod(namespace, "pod", FIXED);
         own.add_pod(attachment, pod);
-        let [reused, unaware] = [FIXED, SERVER].map(|text| [text.parse().unwrap()].into());
-        let expected = Vec::from_iter(is_kept.then_some(Separated { reused, unaware }));
-        assert_eq!(follow(&mut own), expected);
-
-        let question = own.question().unwrap_or_default();
-        own.update_peers([(PeerId([3; 8]), News::Answer(question + 1))]);
-        assert_eq!(follow(&mut own), expected);
-        own.update_peers([(PeerId([3; 8]), News::Answer(question))]);
-        assert_eq!(follow(&mut own), []);
+        let [reused, others] = [FIXED, SERVER].map(|text| [text.parse().unwrap()].into());
+        let separated = Separated {
+            reused,
+            others,
+            is_inverted: false,
+        };
+        let expected = Vec::from_iter(is_kept.then_some(separated));
+        let (found, sequence) = follow(&own, 0);
+        assert_eq!(found, expected);
+        assert_eq!(follow(&own, sequence + 1).0, expected);
+        assert_eq!(follow(&own, sequence).0, []);
     }
 }

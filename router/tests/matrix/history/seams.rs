@@ -188,11 +188,15 @@ impl History {
             cluster.executables = [program.clone(), program.clone(), program];
         }
         drop(cluster);
-        for (node, machine) in self.machines.iter().enumerate() {
+        for node in 0..self.machines.len() {
             for number in PERMANENT {
                 self.delete_pod(node, number, false);
             }
             wait(|| self.sync_pods(node))?;
+        }
+        // Routers without policies keep no record of ended pods, so the ends have to spread first.
+        std::thread::sleep(Duration::from_secs(1));
+        for (node, machine) in self.machines.iter().enumerate() {
             self.stop(node, Signal::SIGTERM)?;
             self.start(node)?;
             *lock(&machine.runtime.wanted) = PERMANENT.into();

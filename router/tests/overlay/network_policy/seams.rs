@@ -158,6 +158,17 @@ fn broken_file_affects_only_what_it_defines() {
     assert_eq!(found, [Some(false), None, Some(true)]);
     policies.apply_in("new", "new", CLOSED);
     eventually("the pod starts", || is_open("new") == Some(false));
+
+    let file = policies.file("new");
+    let text = std::fs::read_to_string(&file).unwrap();
+    std::fs::write(file, text.replace("namespace: new", "namespce: other")).unwrap();
+    eventually("the typo is named", || {
+        let conditions = world.nodes[0].status().unwrap().conditions;
+        conditions
+            .iter()
+            .any(|one| one.message.contains("namespce"))
+    });
+    assert_eq!(is_open("new"), Some(false));
 }
 
 #[test]

@@ -418,6 +418,14 @@ fn a_machine_that_is_gone_or_replaced_is_no_longer_admitted() {
     let mut replaced = left();
     replaced.update([(id(2), facts(Eligibility::Allowed(vtep(1))))].into(), S(0));
     assert_eq!(replaced.members().admitted, [(id(2), vtep(1))].into());
+
+    let mut moved = left();
+    let known = [
+        (id(1), Eligibility::NoLink),
+        (id(2), Eligibility::Allowed(vtep(2))),
+    ];
+    moved.update(known.map(|(id, one)| (id, facts(one))).into(), S(0));
+    assert_eq!(moved.members().admitted, [(id(2), vtep(2))].into());
 }
 
 #[test]
