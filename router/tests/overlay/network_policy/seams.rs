@@ -9,7 +9,7 @@ use serde_json::json;
 
 use super::{Policies, await_rules};
 use crate::away::uses_kernel;
-use crate::cluster::{assert_blocked, cluster, eventually, pings_soon, sh, v4};
+use crate::cluster::{Stranger, assert_blocked, cluster, eventually, pings_soon, sh, udp, v4};
 use crate::forbidden::Forbidden;
 use crate::runtime::{Call, PodNs};
 
@@ -68,6 +68,36 @@ fn deleted_rules_close_the_pods_until_a_router_restores_them() {
     eventually("the pods are open", || {
         pings_soon(&world.pods[2].netns, v4(&world.pods[0]), 56)
     });
+}
+
+/// The kernel takes a moment to remove all tables, so only a busy pod has a packet in between.
+#[test]
+#[ignore = "needs namespaces: .ci/run"]
+fn no_packet_passes_while_a_flush_runs() {
+    let policies = Policies::new();
+    let jail = "{podSelector: {matchLabels: {name: node1-pod1}}, policyTypes: [Egress]}";
+    policies.apply("jail", jail);
+    let world = cluster(1, 2, &policies.args());
+    let (outside, open) = (Stranger::join(&world, 100), &world.pods[1]);
+    await_rules(&world.nodes[0].netns);
+    let leaks = [&outside.netns, &open.netns].map(|to| Forbidden::matching(to, ["udp dport 9"]));
+    let socket = udp(&world.pods[0].netns, (v4(&world.pods[0]), 0));
+    std::thread::scope(|scope| {
+        let flushes = scope.spawn(|| {
+            for _ in 0..8 {
+                sh(&world.nodes[0].netns, "nft flush ruleset");
+                eventually("the rules return", || {
+                    pings_soon(&open.netns, outside.address, 56)
+                });
+            }
+        });
+        while !flushes.is_finished() {
+            for to in [outside.address, v4(open)] {
+                socket.send_to(b"leak", (to, 9)).unwrap();
+            }
+        }
+    });
+    leaks.into_iter().for_each(Forbidden::assert_none);
 }
 
 /// A trusted pod of the first node, which the kernel carries to the server on the second.
