@@ -104,14 +104,13 @@ impl Follower<'_> {
                 }
             }
             // An API server that has just started may not know its own types yet.
-            if group != GROUP {
+            if std::mem::replace(&mut was_missing, true) {
+                self.replace(kind, &BTreeSet::new());
+            } else if group != GROUP {
+                // A built-in type is hardly ever missing, so pods wait for a second answer.
                 tokio::time::sleep(PAUSES[1]).await;
                 continue;
             }
-            if was_missing {
-                self.replace(kind, &BTreeSet::new());
-            }
-            was_missing = true;
             self.has_listed(&mut is_listed);
             tokio::time::sleep(MISSING).await;
         }

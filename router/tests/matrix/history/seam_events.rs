@@ -80,7 +80,9 @@ fn reuse(history: &History, event: &Event) -> Result<()> {
 fn slow_list(history: &History, event: &Event) -> Result<()> {
     let api = seams(history)?.api.as_ref().context("no API server")?;
     let collection = ["networkpolicies", "pods", "namespaces"][event.index % 3];
-    for status in [500, 429, 404] {
+    // After a second 404, a router believes that the cluster lacks the kind.
+    let last = if event.index < 3 { 404 } else { 503 };
+    for status in [500, 429, last] {
         api.fail(collection, Fault::Status(status));
     }
     jail_reboot(history, event)

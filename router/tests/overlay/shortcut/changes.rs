@@ -61,7 +61,9 @@ fn new_policy_ends_a_flow() {
             "{{podSelector: {{matchLabels: {{name: {pod}}}}}, policyTypes: [{direction}]}}"
         );
         policies.apply("deny", &deny);
-        eventually(&format!("{direction}: the flow ends"), || !fast.arrives());
+        // A port drops frames for a moment when it first gets the stamp's filter.
+        let has_ended = || (0..4).all(|_| !fast.arrives());
+        eventually(&format!("{direction}: the flow ends"), has_ended);
         assert!(!fast.arrives(), "{direction}: the flow goes on");
         policies.delete("deny");
         eventually("the policy is gone", || fast.arrives());
