@@ -343,6 +343,10 @@ impl Announcements {
             self.send(None, self.last);
         }
         self.is_unsettled = true;
+        // The mesh reports a name's takeover only if it has met the former identity in this run.
+        let mut running = self.namesakes(&name);
+        running.retain(|other| *other == id || self.peers[other].presence != Presence::Stopped);
+        self.withdraw(&name, &running, now);
         let wait = FIRST + SHARE * u32::try_from(self.peers.len()).unwrap_or(u32::MAX) / 20;
         let at = now + self.slowdown.scale(FIRST / 2 + self.random.up_to(wait));
         let peer = self.peer(id, name, now);

@@ -36,6 +36,9 @@ struct Absence {
     peers: BTreeSet<[u8; 8]>,
     /// The owners that their rules may have.
     known: BTreeSet<Owner>,
+    /// Whether this node has missed other nodes' announcements too. Then their rules may have any
+    /// owner for a fixed address.
+    has_gap: bool,
     /// The lowest number whose acknowledgement ends it.
     #[serde(skip)]
     sequence: u64,
@@ -100,6 +103,8 @@ pub(super) struct Reuse {
     /// The next time at which one of them is due.
     due: Option<Instant>,
     sequence: u64,
+    /// Whether nothing is separated, and nothing waits.
+    is_idle: bool,
     /// A separated address, with a node that is late to learn of it.
     pub(super) late: Option<(IpAddr, PeerId)>,
 }
@@ -145,6 +150,10 @@ impl Reuse {
         acks: &Acks,
         now: Instant,
     ) -> Vec<Separated> {
+        if self.is_idle && !self.is_concerned(inventory) {
+            self.last = Some(Arc::clone(inventory));
+            return Vec::new();
+        }
         let state = |peer: &Peer, id| PeerState {
             is_away: peer.is_away || peer.policies.is_stuck,
             acked: (peer.policies.exist).then(|| acks.get(&id).copied().unwrap_or(0)),
@@ -166,14 +175,36 @@ impl Reuse {
         let own = own.iter().flat_map(|(pod, port)| Owner::all(pod, port));
         let own = own.collect();
         let moved = self.moved(inventory, &own);
-        self.add_ended(moved, now);
+        self.add_moved(moved, now);
         let fixed = self.fixed;
         let elsewhere = || {
             let peers = inventory.peers();
             Vec::from_iter(peers.flat_map(|(_, peer)| Owner::fixed(peer, fixed)))
         };
         self.update(own, &peers, elsewhere, now);
-        self.separate(inventory, now)
+        let separated = self.separate(inventory, now);
+        self.is_idle = separated.is_empty() && self.present.is_empty();
+        self.is_idle &= self.absences.iter().all(|one| self.reused(one).is_empty());
+        separated
+    }
+
+    /// Whether more has changed than the ordinary pods of other nodes.
+    fn is_concerned(&self, inventory: &Snapshot) -> bool {
+        let relevant = |peer: &Peer| {
+            let fixed = Vec::from_iter(Owner::fixed(peer, self.fixed));
+            (
+                peer.is_away,
+                peer.policies.exist,
+                peer.policies.is_stuck,
+                fixed,
+            )
+        };
+        self.last.as_ref().is_none_or(|last| {
+            let mut peers = inventory.changed_peers(last);
+            inventory.has_other_pods(last)
+                || inventory.policies() != last.policies()
+                || peers.any(|(_, [old, new])| old.map(relevant) != new.map(relevant))
+        })
     }
 
     /// The pods of other nodes that have lost a fixed address since the last call.
@@ -193,6 +224,14 @@ impl Reuse {
         let holders = new.filter_map(|one| inventory.holder(one.address));
         moved.extend(holders.flat_map(|pod| Owner::all(pod, &pod.node)));
         moved
+    }
+
+    /// A node that this one misses may have heard of these from others.
+    fn add_moved(&mut self, moved: Vec<Owner>, now: Instant) {
+        for absence in &mut self.absences {
+            absence.has_gap |= moved.iter().any(|one| !absence.known.contains(one));
+        }
+        self.add_ended(moved, now);
     }
 
     fn add_ended(&mut self, owners: Vec<Owner>, now: Instant) {
@@ -233,6 +272,9 @@ impl Reuse {
                 self.add_absence(behind, known.copied().chain(elsewhere()).collect());
             }
         }
+        if peers.values().filter(|peer| peer.is_away).count() > 1 {
+            self.absences.iter_mut().for_each(|one| one.has_gap = true);
+        }
         for (former, ended) in &mut self.ended {
             ended.is_reused |= former.is_replaced(&self.owners);
         }
@@ -248,18 +290,20 @@ impl Reuse {
 
     fn add_absence(&mut self, mut peers: BTreeSet<[u8; 8]>, known: BTreeSet<Owner>) {
         self.sequence += 1;
-        if let Some(last) = self.absences.pop_if(|last| last.known == known) {
-            peers.extend(last.peers);
-        }
+        let last = self.absences.pop_if(|last| last.known == known);
+        let has_gap = last.as_ref().is_some_and(|last| last.has_gap);
+        peers.extend(last.into_iter().flat_map(|last| last.peers));
         let sequence = self.sequence;
         self.absences.push(Absence {
             peers,
             known,
+            has_gap,
             sequence,
         });
         if self.absences.len() > MAX_ABSENCES {
             let (oldest, next) = (self.absences.remove(0), &mut self.absences[0]);
             next.peers.extend(oldest.peers);
+            next.has_gap |= oldest.has_gap;
             next.known = Owner::merge(&(&next.known | &oldest.known));
         }
     }
@@ -312,16 +356,19 @@ impl Reuse {
         let (mut separated, mut late) = (Vec::new(), None);
         for absence in &self.absences {
             let reused = self.reused(absence);
-            let Some(first) = reused.first().copied() else {
+            if reused.is_empty() {
                 continue;
-            };
+            }
             let ids = absence.peers.iter().copied().map(PeerId);
             let peers = ids.filter_map(|id| Some((id, inventory.peer(id)?)));
             // A node without pods judges nothing.
             let peers = Vec::from_iter(peers.filter(|(_, peer)| !peer.pods.is_empty()));
             let is_late = |id: &PeerId| self.present.get(id).is_none_or(|one| one.due <= now);
             let mut ids = peers.iter().map(|(id, _)| *id);
-            late = late.or(ids.find(is_late).map(|id| (first, id)));
+            // A host that is switched off is no fault, so a mere gap raises no condition.
+            let mut known = absence.known.iter();
+            let mistaken = known.find(|former| former.is_replaced(&self.owners));
+            late = late.or(mistaken.map(|former| former.address).zip(ids.find(is_late)));
             // A node forwards what it gets at a published port.
             let unaware = peers.iter().flat_map(|(_, peer)| peer.all_addresses());
             let unaware = Vec::from_iter(unaware.take(MAX_UNAWARE).copied());
@@ -346,7 +393,16 @@ impl Reuse {
     fn reused(&self, absence: &Absence) -> BTreeSet<IpAddr> {
         let known = absence.known.iter();
         let former = known.filter(|former| former.is_replaced(&self.owners));
-        former.map(|former| former.address).collect()
+        let mut reused: BTreeSet<_> = former.map(|former| former.address).collect();
+        if let Some(fixed) = self.fixed.filter(|_| absence.has_gap) {
+            let new = Vec::from_iter(self.owners.difference(&absence.known));
+            let is_fixed = |one: &&&Owner| fixed.contains(&one.address);
+            let pods = BTreeSet::from_iter(new.iter().filter(is_fixed).map(|one| one.interface));
+            // With the IPv6 addresses of these pods.
+            let new = new.iter().filter(|one| pods.contains(&one.interface));
+            reused.extend(new.map(|one| one.address));
+        }
+        reused
     }
 }
 

@@ -410,6 +410,19 @@ fn withdrawn_records_return_if_their_owner_answers() {
 }
 
 #[test]
+fn recalled_records_are_withdrawn_once_a_namesake_is_reachable() {
+    let mut node = Announcements::new(1, S(0));
+    node.recall(id(1), name(1), vec![Record::from(&b"pod"[..])], S(0));
+    node.reachable(id(2), name(1), S(0));
+    let withdrawn = Output::Announced {
+        id: id(1),
+        name: name(1),
+        records: Vec::new(),
+    };
+    assert_eq!(node.poll_output(), Some(withdrawn));
+}
+
+#[test]
 fn a_late_node_asks_less_often() {
     let questions = |slowdown| {
         let (mut pair, mut count) = (Pair::new(), 0);

@@ -218,3 +218,24 @@ fn fixed_address_of_another_node_is_kept_from_a_third_until_it_acknowledges() {
         assert_eq!(follow(&own, sequence).0, []);
     }
 }
+
+#[test]
+fn fixed_address_is_kept_from_an_absent_node_if_its_former_pod_may_have_been_missed() {
+    let away = Other {
+        is_away: true,
+        ..Other::default()
+    };
+    let former = Vec::from_iter(pod(1).into_values());
+    for (others, moved, is_kept) in [
+        ([away.clone(), Other::default()], Vec::new(), false),
+        ([away.clone(), Other::default()], former, true),
+        ([away.clone(), away.clone()], Vec::new(), true),
+    ] {
+        let (fixed, now) = ("10.32.0.0/16".parse().ok(), Instant::now());
+        let mut reuse = Reuse::new(Saved::default(), fixed, 70, now);
+        follow(&mut reuse, &Pods::new(), &others, now);
+        reuse.add_moved(moved, now);
+        follow(&mut reuse, &pod(2), &others, now + MAX_DETECTION_TIME);
+        assert_eq!(!kept_from(&reuse, 0).is_empty(), is_kept);
+    }
+}
