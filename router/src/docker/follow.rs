@@ -1,6 +1,7 @@
 //! Follows Docker while it runs: keeps weft's network there, and its containers among the pods.
 
 mod addresses;
+mod gate;
 mod members;
 mod names;
 mod network;
@@ -13,6 +14,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use futures::FutureExt as _;
+use hostnet::nft::PacketQueue;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
@@ -86,6 +88,10 @@ struct Follower {
     unclaimed: BTreeMap<String, Instant>,
     /// The containers with a fixed address that have been announced.
     announced: BTreeSet<String>,
+    /// The ARP requests of the containers behind the gate.
+    requests: Option<PacketQueue>,
+    /// Whether one of these is about to get its port. No event announces that.
+    awaits_port: bool,
 }
 
 /// Starts the task.
@@ -104,6 +110,8 @@ pub(crate) fn follow(tasks: &mut Tasks, handles: Handles, state: DockerState) {
         portless: None,
         unclaimed: BTreeMap::new(),
         announced: BTreeSet::new(),
+        requests: None,
+        awaits_port: false,
         inspected: names::Inspected::default(),
     };
     follower.tell_dns();
@@ -212,10 +220,15 @@ impl Follower {
             let is_settled = self.update(&mut docker).await.map_err(ended)?;
             self.handles.awaits_docker.fetch_and(!is_settled, Relaxed);
             sleep(GATHER).await;
+            let pause = match (is_settled, self.awaits_port) {
+                (true, _) => REFRESH,
+                (false, false) => SOON,
+                (false, true) => Duration::ZERO,
+            };
             tokio::select! {
                 event = events.next() => event.map_err(ended)?,
                 Ok(()) = blocks.changed() => {}
-                () = sleep(if is_settled { REFRESH } else { SOON }) => {}
+                () = sleep(pause) => {}
             }
             while let Some(event) = events.next().now_or_never() {
                 event.map_err(ended)?;

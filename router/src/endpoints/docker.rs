@@ -217,6 +217,9 @@ impl Endpoints {
         for attachment in gone {
             self.rules.remove(attachment.clone()).await;
         }
+        if !changed.is_empty() {
+            self.enforcement.await_acks().await;
+        }
         for (attachment, pod) in changed {
             let Some(entry) = entries.get_mut(&attachment) else {
                 continue;

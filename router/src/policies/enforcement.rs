@@ -53,6 +53,8 @@ use strangers::Strangers;
 
 /// How long a pod waits for its labels, or for the policies after a start.
 const PATIENCE: Duration = Duration::from_secs(5);
+/// How long a container of Docker waits for the peers' acknowledgements.
+const ACK_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// The policies and their enforcement. Clones share them.
 #[derive(Debug, Clone)]
@@ -203,6 +205,17 @@ impl Enforcement {
         if self.reuse.lock().is_due(Instant::now()) {
             self.inventory.notify();
         }
+    }
+
+    /// Gives the peers a moment to learn of a reused address. Until then its packets are dropped, and
+    /// TCP would repeat the first one only after a second.
+    pub async fn await_acks(&self) {
+        let mut changes = self.changes();
+        let is_open = || self.inventory.snapshot().policies().sequence.is_some();
+        let acknowledged = async { while is_open() && changes.changed().await.is_ok() {} };
+        timeout(ACK_TIMEOUT, acknowledged)
+            .await
+            .ignore("the pod starts, and is kept from the late peers");
     }
 
     /// An address that is kept from a node, and that node.
