@@ -376,6 +376,12 @@ impl Snapshot {
             .collect()
     }
 
+    /// The same, each with the ID of its container.
+    pub fn own_containers(&self) -> impl Iterator<Item = (Pod, &str)> {
+        let pods = self.pods.iter();
+        pods.map(|(of, own)| (self.pod(own), of.container_id.as_str()))
+    }
+
     /// Counts the pods of this node and of its peers.
     pub(crate) fn pod_counts(&self) -> PodCounts {
         PodCounts {

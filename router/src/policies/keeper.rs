@@ -243,11 +243,11 @@ impl PolicyKeeper {
     }
 
     fn stamped(&self, mut tables: [Table; 2], separated: &[Separated]) -> [Table; 2] {
+        let by_ip = !self.missing.contains(&Feature::BridgeNetfilter);
+        stamp::add_chains(&mut tables, (&self.rules.bridge, self.bridge_mac), by_ip);
         for table in &mut tables {
             separate(table, separated);
         }
-        let by_ip = !self.missing.contains(&Feature::BridgeNetfilter);
-        stamp::add_chains(&mut tables, (&self.rules.bridge, self.bridge_mac), by_ip);
         tables
     }
 

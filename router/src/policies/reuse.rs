@@ -171,8 +171,8 @@ impl Reuse {
             };
             return Vec::new();
         }
-        let own = inventory.own_pods();
-        let own = own.iter().flat_map(|(pod, port)| Owner::all(pod, port));
+        let own = Vec::from_iter(inventory.own_containers());
+        let own = own.iter().flat_map(|(pod, id)| Owner::all(pod, id));
         let own = own.collect();
         let moved = self.moved(inventory, &own);
         self.add_moved(moved, now);
@@ -397,9 +397,9 @@ impl Reuse {
         if let Some(fixed) = self.fixed.filter(|_| absence.has_gap) {
             let new = Vec::from_iter(self.owners.difference(&absence.known));
             let is_fixed = |one: &&&Owner| fixed.contains(&one.address);
-            let pods = BTreeSet::from_iter(new.iter().filter(is_fixed).map(|one| one.interface));
+            let pods = BTreeSet::from_iter(new.iter().filter(is_fixed).map(|one| one.container));
             // With the IPv6 addresses of these pods.
-            let new = new.iter().filter(|one| pods.contains(&one.interface));
+            let new = new.iter().filter(|one| pods.contains(&one.container));
             reused.extend(new.map(|one| one.address));
         }
         reused

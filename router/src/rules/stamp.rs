@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use hostnet::errors::ResultExt as _;
 use hostnet::nft::{
     Base, Chain, Element, Expr, Family, Field, HookPoint, Meta, Nft, NftError, Observed, Register,
-    Set, Table, Verdict, padded,
+    Rule, Set, Table, Verdict, padded,
 };
 use hostnet::stamp::STAMP;
 use hostnet::tc::{FilterQdisc, Hook};
@@ -77,6 +77,13 @@ pub fn add_chains([packets, frames]: &mut [Table; 2], (bridge, mac): (&str, Mac)
     };
     packets.sets.push(alive.clone());
     frames.sets.push(alive);
+}
+
+/// Adds rules for all packets that leave the bridge or the routing, also from IPVS.
+pub fn prepend(table: &mut Table, rules: Vec<Rule>) {
+    if let Some(chain) = table.chains.iter_mut().find(|one| one.name == FORWARDED) {
+        chain.rules.splice(..0, rules);
+    }
 }
 
 fn is_alive() -> [Expr; 2] {

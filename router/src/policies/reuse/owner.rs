@@ -14,15 +14,15 @@ use crate::inventory::{Peer, UNHEALTHY};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct Owner {
     pub(super) address: IpAddr,
-    /// A digest of the name of its interface. For another node's pod, that of the node.
-    pub(super) interface: u64,
+    /// A digest of its container's ID. For another node's pod, that of the node's name.
+    pub(super) container: u64,
     /// A digest of its namespace and labels.
     pub(super) identity: u64,
 }
 
 impl Owner {
     /// One for each address of a pod.
-    pub(super) fn all(pod: &Pod, interface: &str) -> impl Iterator<Item = Self> {
+    pub(super) fn all(pod: &Pod, container: &str) -> impl Iterator<Item = Self> {
         let short = |bytes: &[u8]| {
             let long = digest(&SHA256, bytes);
             u64::from_be_bytes(long.as_ref().first_chunk().copied().unwrap_or_default())
@@ -31,10 +31,10 @@ impl Owner {
         // Strings can always be written as JSON.
         let identity = serde_json::to_vec(&(&pod.namespace, Vec::from_iter(labels)));
         let identity = short(&identity.unwrap_or_default());
-        let interface = short(interface.as_bytes());
+        let container = short(container.as_bytes());
         pod.addresses.iter().map(move |&address| Self {
             address,
-            interface,
+            container,
             identity,
         })
     }
@@ -50,7 +50,7 @@ impl Owner {
     /// Whether one of these has its address, and is neither the same pod nor the same to policies.
     pub(super) fn is_replaced(&self, by: &BTreeSet<Self>) -> bool {
         let mut successors = by.range(self.with_digests(0)..=self.with_digests(u64::MAX));
-        successors.any(|one| one.interface != self.interface && one.identity != self.identity)
+        successors.any(|one| one.container != self.container && one.identity != self.identity)
     }
 
     /// Leaves one owner for each address. Several become one that any pod replaces.
@@ -67,7 +67,7 @@ impl Owner {
     const fn with_digests(&self, digest: u64) -> Self {
         Self {
             address: self.address,
-            interface: digest,
+            container: digest,
             identity: digest,
         }
     }

@@ -66,12 +66,12 @@ fn restart(reuse: &Reuse, now: Instant) -> Reuse {
 }
 
 fn pod(identity: u64) -> Pods {
-    let (address, interface) = (IpAddr::from([10, 32, 0, 2]), identity);
+    let (address, container) = (IpAddr::from([10, 32, 0, 2]), identity);
     Pods::from([(
         address,
         Owner {
             address,
-            interface,
+            container,
             identity,
         },
     )])
@@ -88,12 +88,12 @@ proptest! {
     fn pod_is_kept_from_each_node_that_mistakes_it_until_that_acknowledges(events in events()) {
         let (mut reuse, mut now) = (Reuse::default(), Instant::now());
         let (mut pods, mut others) = (Pods::new(), vec![Other::default(); 3]);
-        for (interface, event) in (0..).zip(events) {
+        for (container, event) in (0..).zip(events) {
             match event {
                 Event::Pod(at, identity) => {
                     let address = IpAddr::from([10, 32, 0, at]);
                     pods.remove(&address);
-                    let owner = |identity| (address, Owner { address, interface, identity });
+                    let owner = |identity| (address, Owner { address, container, identity });
                     pods.extend(identity.map(owner));
                 }
                 Event::Hang(id) => others[id].is_stuck = true,

@@ -1,14 +1,14 @@
 //! The rules for [reused addresses](crate::policies::reuse).
 
-use hostnet::nft::{Expr, Family, HookPoint, Meta, Table};
+use hostnet::nft::{Family, Table};
 
 use crate::policies::reuse::Separated;
 use crate::rules::Side::{Destination, Source};
-use crate::rules::{
-    IpFamily, NOT_ADMITTED, accept, address_set, chain, drop_as, filter, is_not, lookup, rule,
-};
+use crate::rules::{IpFamily, NOT_ADMITTED, address_set, drop_as, lookup, rule, stamp};
 
 /// Adds them to one of the policies' tables. Both need them, because either may see a packet alone.
+///
+/// They have no chain of their own. Removing its hook would empty all queues, also that of Docker's gate.
 pub(in crate::policies) fn separate(table: &mut Table, all: &[Separated]) {
     let mut rules = Vec::new();
     for (number, separated) in all.iter().enumerate() {
@@ -36,14 +36,6 @@ pub(in crate::policies) fn separate(table: &mut Table, all: &[Separated]) {
     }
     if !rules.is_empty() {
         table.counters.push(NOT_ADMITTED.to_owned());
-        // IPVS sends a Service's packets from the output hook.
-        if table.family == Family::Inet {
-            let of_programs = rule([Expr::Meta(Meta::User), is_not(&[0xff; 4]), accept()]);
-            let rules = [&[of_programs], &rules[..]].concat();
-            let output = filter(HookPoint::Output, -20);
-            table.chains.push(chain("separated_output", output, rules));
-        }
-        let first = filter(HookPoint::Forward, -300);
-        table.chains.push(chain("separated", first, rules));
+        stamp::prepend(table, rules);
     }
 }
