@@ -343,10 +343,6 @@ impl Announcements {
             self.send(None, self.last);
         }
         self.is_unsettled = true;
-        // The mesh reports a name's takeover only if it has met the former identity in this run.
-        let mut running = self.namesakes(&name);
-        running.retain(|other| *other == id || self.peers[other].presence != Presence::Stopped);
-        self.withdraw(&name, &running, now);
         let wait = FIRST + SHARE * u32::try_from(self.peers.len()).unwrap_or(u32::MAX) / 20;
         let at = now + self.slowdown.scale(FIRST / 2 + self.random.up_to(wait));
         let peer = self.peer(id, name, now);
@@ -433,6 +429,19 @@ impl Announcements {
                 records: Vec::new(),
             });
         }
+    }
+
+    /// The mesh knows a peer. If it has never announced, and has the name of another whose records are
+    /// held, it may be that machine after a reinstall. Then this withdraws those, and returns true.
+    pub(crate) fn introduce(&mut self, id: PeerId, name: &PeerName, now: Duration) -> bool {
+        let known = self.peers.get(&id);
+        let is_new = known.is_none_or(|peer| peer.run == 0 && !peer.is_held);
+        let namesakes = self.namesakes(name);
+        let replaces = is_new && namesakes.iter().any(|other| self.peers[other].is_held);
+        if replaces {
+            self.withdraw(name, &[id], now);
+        }
+        replaces
     }
 
     fn namesakes(&self, name: &PeerName) -> Vec<PeerId> {

@@ -7,7 +7,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use ipam::{AllocationKey, NodeBlock};
-use mesh::links::{LinkChange, LinkConfig, LinkInput, LinkView, Links, ProbeToSend};
+use mesh::links::{LinkChange, LinkConfig, LinkInput, LinkView, Links, PeerUpdate, ProbeToSend};
 use mesh::noise::{SessionConfig, SessionKeys};
 use mesh::{Entry, MemberChange, MemberError, Mesh, Slowdown};
 use wire::membership::Groups;
@@ -221,6 +221,8 @@ pub struct Node {
     removals_checked: Duration,
     /// When to probe the stored peers behind a NAT, at the latest.
     nat_peers_due: Option<Duration>,
+    /// The reinstalled peers that get their links later, and when.
+    successors: BTreeMap<PeerId, (Duration, PeerUpdate)>,
     revisions: Revisions,
     outputs: VecDeque<Output>,
 }
@@ -257,6 +259,7 @@ impl Node {
             announcements: config.announces.then(|| Announcements::new(seed, now)),
             removals_checked: now,
             nat_peers_due: None,
+            successors: BTreeMap::new(),
             revisions: Revisions::default(),
             outputs: VecDeque::new(),
         };
@@ -332,6 +335,11 @@ impl Node {
         let is_due = |due: &mut Duration| *due <= now || !self.mesh.is_holding();
         if self.nat_peers_due.take_if(is_due).is_some() {
             self.probe_stored_peers(&[], now);
+        }
+        for (_, (_, update)) in self.successors.extract_if(.., |_, (due, _)| *due <= now) {
+            if let Some(links) = &mut self.peer_links {
+                links.update_peer(update, now);
+            }
         }
         if let Some(links) = &mut self.peer_links
             && links.poll_timeout().is_some_and(|due| due <= now)
@@ -508,6 +516,7 @@ impl Node {
         [
             self.mesh.poll_timeout(),
             self.nat_peers_due,
+            self.successors.values().map(|(due, _)| *due).min(),
             self.peer_links.as_ref().and_then(Links::poll_timeout),
             addresses.and_then(Addresses::poll_timeout),
             sessions.and_then(PeerSessions::poll_timeout),

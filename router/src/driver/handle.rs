@@ -321,7 +321,7 @@ impl NodeHandle {
             .await;
     }
 
-    /// Says that the pods were cut off until now.
+    /// Says that the pods are open again after a time without the stamp.
     pub async fn pods_reopened(&self) {
         self.send(Request::Input(node::Input::PodsReopened)).await;
     }

@@ -175,7 +175,7 @@ impl Reuse {
         let own = own.iter().flat_map(|(pod, id)| Owner::all(pod, id));
         let own = own.collect();
         let moved = self.moved(inventory, &own);
-        self.add_moved(moved, now);
+        self.note_ended(moved, now);
         let fixed = self.fixed;
         let elsewhere = || {
             let peers = inventory.peers();
@@ -226,12 +226,13 @@ impl Reuse {
         moved
     }
 
-    /// A node that this one misses may have heard of these from others.
-    fn add_moved(&mut self, moved: Vec<Owner>, now: Instant) {
-        for absence in &mut self.absences {
-            absence.has_gap |= moved.iter().any(|one| !absence.known.contains(one));
+    /// A node that this one misses may still have heard of these pods.
+    fn note_ended(&mut self, owners: Vec<Owner>, now: Instant) {
+        for absence in self.absences.iter_mut().filter(|_| !owners.is_empty()) {
+            absence.known.extend(&owners);
+            absence.known = Owner::merge(&absence.known);
         }
-        self.add_ended(moved, now);
+        self.add_ended(owners, now);
     }
 
     fn add_ended(&mut self, owners: Vec<Owner>, now: Instant) {
@@ -250,7 +251,7 @@ impl Reuse {
         elsewhere: impl Fn() -> Vec<Owner>,
         now: Instant,
     ) {
-        self.add_ended(self.owners.difference(&owners).copied().collect(), now);
+        self.note_ended(self.owners.difference(&owners).copied().collect(), now);
         self.ended.retain(|_, ended| now < ended.until);
         self.owners = owners;
         let is_new = |(former, ended): (&Owner, &Ended)| {

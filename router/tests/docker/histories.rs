@@ -37,7 +37,7 @@ const EVENTS: &[[&str; 2]] = &[
     ["systemctl kill -s KILL weft || :", "systemctl start weft"],
     ["systemctl stop weft; rm -rf /var/lib/weft/*", "systemctl start weft"],
     ["printf '\\n\\t[' >>/srv/policies/all.yaml", "cp /srv/all.yaml /srv/policies/.new; mv /srv/policies/{.new,all.yaml}"],
-    ["nft 'table inet other { chain marks { type filter hook forward priority 50; meta mark set 0x1000; }; }'",
+    ["nft 'table inet other { chain marks { type filter hook forward priority 50; meta mark set 0; }; }'",
         "nft 'add table inet other; delete table inet other'"],
     ["docker restart jailed payer", ""],
     ["ip link set eth0 down", "ip link set eth0 up; ip route replace default via 192.0.2.254"],

@@ -410,10 +410,11 @@ fn withdrawn_records_return_if_their_owner_answers() {
 }
 
 #[test]
-fn recalled_records_are_withdrawn_once_a_namesake_is_reachable() {
+fn recalled_records_are_withdrawn_once_a_namesake_is_known() {
     let mut node = Announcements::new(1, S(0));
     node.recall(id(1), name(1), vec![Record::from(&b"pod"[..])], S(0));
-    node.reachable(id(2), name(1), S(0));
+    assert!(!node.introduce(id(1), &name(1), S(0)));
+    assert!(node.introduce(id(2), &name(1), S(0)));
     let withdrawn = Output::Announced {
         id: id(1),
         name: name(1),

@@ -11,6 +11,9 @@ use crate::addresses::{self, Addresses, Answer, Request};
 use crate::announcements::{self, Announcements};
 use crate::joining::{self, JoinRequest};
 
+/// Time for the kernel's rules to follow withdrawn announcements.
+const SUCCESSOR_DELAY: Duration = Duration::from_secs(1);
+
 impl Node {
     /// Passes outputs between the parts until none has anything to say.
     pub(super) fn exchange(&mut self, now: Duration) {
@@ -287,8 +290,29 @@ impl Node {
                 PeerUpdate::Doubted(_) => {}
             }
         }
-        if let Some(links) = &mut self.peer_links {
+        if let Some(update) = self.unless_deferred(update, now)
+            && let Some(links) = &mut self.peer_links
+        {
             links.update_peer(update, now);
         }
+    }
+
+    /// A reinstalled machine gives its former pods' addresses to others. So its link waits until the
+    /// policies have dropped those pods.
+    fn unless_deferred(&mut self, update: PeerUpdate, now: Duration) -> Option<PeerUpdate> {
+        match &update {
+            PeerUpdate::Known { id, facts } => {
+                let mut all = self.announcements.iter_mut();
+                let replaces = all.any(|all| all.introduce(*id, &facts.name, now));
+                let earlier = self.successors.get(id).map(|(due, _)| *due);
+                if let Some(due) = earlier.or(replaces.then_some(now + SUCCESSOR_DELAY)) {
+                    self.successors.insert(*id, (due, update));
+                    return None;
+                }
+            }
+            PeerUpdate::Gone { id, .. } => _ = self.successors.remove(id),
+            PeerUpdate::Doubted(_) => {}
+        }
+        Some(update)
     }
 }

@@ -53,13 +53,17 @@ impl Owner {
         successors.any(|one| one.container != self.container && one.identity != self.identity)
     }
 
-    /// Leaves one owner for each address. Several become one that any pod replaces.
+    /// Leaves one owner for each address, with 0 for each digest in which they differ.
     pub(super) fn merge(all: &BTreeSet<Self>) -> BTreeSet<Self> {
-        let all = Vec::from_iter(all);
+        let common = |one, other| if one == other { one } else { 0 };
+        let all = Vec::from_iter(all.iter().copied());
         let by_address = all.chunk_by(|one, next| one.address == next.address);
-        let merged = by_address.map(|owners| match owners {
-            [only] => **only,
-            several => several[0].with_digests(0),
+        let merged = by_address.filter_map(|owners| {
+            owners.iter().copied().reduce(|one, other| Self {
+                container: common(one.container, other.container),
+                identity: common(one.identity, other.identity),
+                ..one
+            })
         });
         merged.collect()
     }

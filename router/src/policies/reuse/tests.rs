@@ -14,6 +14,8 @@ enum Event {
     Hang(usize),
     /// It is missed.
     Away(usize),
+    /// It applies the last announcement, but this node does not hear of it.
+    Overhear(usize),
     /// It is back, but has read nothing yet.
     Return(usize),
     /// It applies the last announcement, and acknowledges it.
@@ -40,6 +42,7 @@ fn events() -> impl Strategy<Value = Vec<Event>> {
         2 => (0..3_usize).prop_map(Event::Hang),
         2 => (0..3_usize).prop_map(Event::Away),
         2 => (0..3_usize).prop_map(Event::Return),
+        2 => (0..3_usize).prop_map(Event::Overhear),
         4 => (0..3_usize).prop_map(Event::CatchUp),
         1 => Just(Event::Restart),
     ];
@@ -98,6 +101,7 @@ proptest! {
                 }
                 Event::Hang(id) => others[id].is_stuck = true,
                 Event::Away(id) => (others[id].is_away, others[id].is_stuck) = (true, true),
+                Event::Overhear(id) => others[id].rules = pods.clone(),
                 Event::Return(id) => others[id].is_away = false,
                 Event::CatchUp(id) => (others[id].is_away, others[id].is_stuck) = (false, false),
                 Event::Restart => {
@@ -234,7 +238,7 @@ fn fixed_address_is_kept_from_an_absent_node_if_its_former_pod_may_have_been_mis
         let (fixed, now) = ("10.32.0.0/16".parse().ok(), Instant::now());
         let mut reuse = Reuse::new(Saved::default(), fixed, 70, now);
         follow(&mut reuse, &Pods::new(), &others, now);
-        reuse.add_moved(moved, now);
+        reuse.note_ended(moved, now);
         follow(&mut reuse, &pod(2), &others, now + MAX_DETECTION_TIME);
         assert_eq!(!kept_from(&reuse, 0).is_empty(), is_kept);
     }

@@ -364,7 +364,16 @@ fn marks(history: &History, event: &Event) -> Result<()> {
         &history.machines[event.node],
         format!("inet event{}", event.index),
     );
-    machine.shell(&format!("nft 'table {table} {{ {} }}'", chains.concat()))?;
+    // The stamp of another program would open a node whose rules are missing. So the transaction
+    // names a chain of weft, and fails without its table.
+    let (of_weft, unless_missing) = match event.variant {
+        true => ("add chain inet weft_policy stamp_removed;", "|| true"),
+        false => ("", ""),
+    };
+    let chains = chains.concat();
+    machine.shell(&format!(
+        "nft '{of_weft} table {table} {{ {chains} }}' {unless_missing}"
+    ))?;
     sleep(event.span);
     // A flush or a reboot may have deleted it.
     machine
