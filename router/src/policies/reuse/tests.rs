@@ -38,7 +38,7 @@ struct Other {
 /// With one a second, they take less than [`MAX_DETECTION_TIME`].
 fn events() -> impl Strategy<Value = Vec<Event>> {
     let event = prop_oneof![
-        12 => (0..3_u8, proptest::option::of(0..3_u64)).prop_map(|(at, is)| Event::Pod(at, is)),
+        12 => (0..3_u8, proptest::option::of(1..4_u64)).prop_map(|(at, is)| Event::Pod(at, is)),
         2 => (0..3_usize).prop_map(Event::Hang),
         2 => (0..3_usize).prop_map(Event::Away),
         2 => (0..3_usize).prop_map(Event::Return),
@@ -91,7 +91,7 @@ proptest! {
     fn pod_is_kept_from_each_node_that_mistakes_it_until_that_acknowledges(events in events()) {
         let (mut reuse, mut now) = (Reuse::default(), Instant::now());
         let (mut pods, mut others) = (Pods::new(), vec![Other::default(); 3]);
-        for (container, event) in (0..).zip(events) {
+        for (container, event) in (1..).zip(events) {
             match event {
                 Event::Pod(at, identity) => {
                     let address = IpAddr::from([10, 32, 0, at]);
@@ -233,7 +233,7 @@ fn fixed_address_is_kept_from_an_absent_node_if_its_former_pod_may_have_been_mis
     for (others, moved, is_kept) in [
         ([away.clone(), Other::default()], Vec::new(), false),
         ([away.clone(), Other::default()], former, true),
-        ([away.clone(), away.clone()], Vec::new(), true),
+        ([away.clone(), away], Vec::new(), true),
     ] {
         let (fixed, now) = ("10.32.0.0/16".parse().ok(), Instant::now());
         let mut reuse = Reuse::new(Saved::default(), fixed, 70, now);
