@@ -57,6 +57,13 @@ impl Scene {
             );
             sh(node, &format!("ip route add {network} via {gateway}"));
         }
+        // The first policy would add these qdiscs, and a new one drops frames for a moment.
+        sh(
+            node,
+            "for port in weft $(ip -o link show master weft | cut -d' ' -f2 | cut -d@ -f1 | tr -d :); do
+                tc qdisc replace dev $port clsact
+            done",
+        );
         // Larger fragments would be lost once, to path MTU discovery.
         sh(&outside.netns, "ip link set eth0 mtu 1300");
         let dns = v4(&world.pods[1]);
