@@ -269,13 +269,14 @@ pub(crate) fn seen_as(from: &NetNs, to: &NetNs, address: IpAddr) -> Option<IpAdd
     use std::io::{Read as _, Write as _};
     const LIMIT: Duration = Duration::from_secs(2);
     let listener = port::tcp(to, (address, 0)).unwrap();
+    // A connection inherits this at its handshake, so it is set before.
+    socket2::SockRef::from(&listener)
+        .set_read_timeout(Some(LIMIT))
+        .unwrap();
     let server = listener.local_addr().unwrap();
     let connect = || std::net::TcpStream::connect_timeout(&server, LIMIT);
     let mut client = from.run(connect).unwrap().ok()?;
     client.write_all(b"?").ok()?;
-    socket2::SockRef::from(&listener)
-        .set_read_timeout(Some(LIMIT))
-        .unwrap();
     let (mut accepted, source) = listener.accept().ok()?;
     accepted.read_exact(&mut [0]).ok()?;
     accepted.write_all(b"!").ok()?;
