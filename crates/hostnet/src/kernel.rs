@@ -60,7 +60,7 @@ features! {
     ConntrackNetlink, "nf_conntrack_netlink", "flows, shortcut, cached policy verdicts";
     Log, "nft_log nfnetlink_log", "capture, reports of failed connections, policies by DNS name";
     Limit, "nft_limit", "reports of failed connections, policies by DNS name";
-    Queue, "nft_queue nfnetlink_queue", "holding the first packet of a Docker container, or to an allowed DNS name";
+    Queue, "nft_queue nfnetlink_queue", "holding the first packet to an allowed DNS name";
     Reject, "nft_reject_inet", "resetting lost connections";
     Counters, "nft_counter nft_objref", "rule counters, container DNS";
     Hash, "nft_hash", "container DNS";

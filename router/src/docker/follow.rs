@@ -1,7 +1,6 @@
 //! Follows Docker while it runs: keeps weft's network there, and its containers among the pods.
 
 mod addresses;
-mod gate;
 mod members;
 mod names;
 mod network;
@@ -14,7 +13,6 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use futures::FutureExt as _;
-use hostnet::nft::PacketQueue;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
@@ -88,9 +86,8 @@ struct Follower {
     unclaimed: BTreeMap<String, Instant>,
     /// The containers with a fixed address that have been announced.
     announced: BTreeSet<String>,
-    /// The ARP requests of the containers behind the gate.
-    requests: Option<PacketQueue>,
-    /// Whether one of these is about to get its port. No event announces that.
+    /// Whether a container behind the gate is about to get its port. No event announces that, and it
+    /// repeats an ARP request that the gate drops only after a second.
     awaits_port: bool,
 }
 
@@ -110,7 +107,6 @@ pub(crate) fn follow(tasks: &mut Tasks, handles: Handles, state: DockerState) {
         portless: None,
         unclaimed: BTreeMap::new(),
         announced: BTreeSet::new(),
-        requests: None,
         awaits_port: false,
         inspected: names::Inspected::default(),
     };

@@ -5,12 +5,11 @@
 //! keepalived does.
 //!
 //! Where policies may apply, the *gate* closes a container until it is admitted. It also drops ARP,
-//! so the container keeps its first packets. It would repeat its ARP request only after a second, so a
-//! running router holds that request in a queue, and lets it go on with the admission.
+//! so the container keeps its first packets.
 
 mod other_networks;
 
-use hostnet::nft::{Base, Chain, Expr, Family, Field, HookPoint, Meta, Rule, Table, hash, padded};
+use hostnet::nft::{Base, Expr, Family, Field, HookPoint, Meta, Rule, Table, hash, padded};
 use ipnet::IpNet;
 
 use super::guard::{of_interface, router_advertisements};
@@ -127,18 +126,6 @@ pub fn docker_gate(bridge: &str, range: IpNet) -> Table {
 }
 
 impl RuleSettings {
-    /// The gate follows this chain, so it drops what leaves the queue too early. No other router of
-    /// this machine has the queue's number.
-    fn held_requests(&self) -> Chain {
-        let [(is_arp, offset), _] = senders();
-        let is_new = vec![Expr::Meta(Meta::InName), lookup(ADMITTED, true)];
-        let is_own = within(offset, self.ranges.ring(), is);
-        let held = vec![Expr::Queue(self.control_port)];
-        let parts = [docker_port(Meta::InName), is_new, is_arp, is_own, held];
-        let hook = filter(HookPoint::PreRouting, -353);
-        chain("gate_queue", hook, vec![rule(parts.concat())])
-    }
-
     pub(super) fn docker_guard<'a>(
         &self,
         containers: ContainerRules,
@@ -198,9 +185,8 @@ impl RuleSettings {
             ),
         ];
         let mut table = docker_gate(&self.bridge, self.ranges.ring());
-        match containers.is_gated {
-            true => table.chains.push(self.held_requests()),
-            false => table.chains.clear(),
+        if !containers.is_gated {
+            table.chains.clear();
         }
         if share != DockerShare::NoNetwork {
             table.chains.extend(chains);

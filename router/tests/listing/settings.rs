@@ -16,7 +16,6 @@ use router::policies::rules::{Enforced, Generation, PolicyRules, Watch};
 use router::rules::IpFamily;
 use router::rules::capture::CapturedPackets;
 use router::rules::egress::{self, EgressRules, Exit, Steered};
-use router::rules::fallback::Fallback;
 use router::rules::{
     ContainerRules, DockerShare, Edge, ForPods, OuterInterfaces, PeerRoutes, PodInterface,
     RuleSettings, SwitchedPeers,
@@ -123,13 +122,6 @@ impl Sample {
         };
         let (outer, routes) = (self.outer(ranges), self.routes(ranges));
         let basic = settings.tables(pods.iter(), &outer, &routes, containers, self.flag());
-        // The gate's queue is optional, and a router leaves it out in the same way.
-        let lacks_queue = Feature::Queue.is_missing().unwrap();
-        let fallback = Fallback {
-            missing: lacks_queue.then_some(Feature::Queue).into_iter().collect(),
-            ..Default::default()
-        };
-        let basic = basic.map(|table| fallback.adapt(table));
         let names = self.names(ranges, port + 2);
         let refusals = router::rules::refusals::tables(self.bridge, 6801, true);
         [&basic[..], &[names], &refusals, &self.policies(cases, pods)].concat()

@@ -28,9 +28,8 @@ const BIND_FAMILY: u8 = 3;
 const COPY_META: u8 = 1;
 /// `NFQA_CFG_F_FAIL_OPEN` and `NFQA_CFG_F_GSO`.
 const FLAGS: u32 = 1 | 1 << 2;
-/// `NF_ACCEPT` and `NF_REPEAT`.
+/// `NF_ACCEPT`.
 const ACCEPT: u32 = 1;
-const REPEAT: u32 = 4;
 
 impl PacketQueue {
     /// Whether the kernel lacks `nfnetlink_queue`. It accepts rules that queue packets without it.
@@ -97,21 +96,9 @@ impl PacketQueue {
     /// # Errors
     /// The kernel fails.
     pub fn release(&self, id: u32) -> io::Result<()> {
-        self.decide(ACCEPT, id)
-    }
-
-    /// Like [`Self::release`], but the packets pass their chain again, which may hold them again.
-    ///
-    /// # Errors
-    /// The kernel fails.
-    pub fn repeat(&self, id: u32) -> io::Result<()> {
-        self.decide(REPEAT, id)
-    }
-
-    fn decide(&self, verdict: u32, id: u32) -> io::Result<()> {
         let mut messages = Messages::starting_at(1);
         messages.header(Kind::QueueVerdicts as u16, 0, 0, self.number, |a| {
-            a.bytes(2, [verdict, id].map(u32::to_be_bytes).as_flattened());
+            a.bytes(2, [ACCEPT, id].map(u32::to_be_bytes).as_flattened());
         });
         self.socket.send(&messages.bytes)
     }

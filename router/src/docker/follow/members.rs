@@ -8,9 +8,11 @@ use wire::Trouble;
 
 use super::Follower;
 use crate::docker::api::{Docker, DockerError};
+use crate::docker::state::DockerState;
 use crate::docker::{Endpoint, Listed, Network};
 use crate::endpoints::Container;
 use crate::host::Host;
+use crate::rules::OtherGate;
 
 /// The subject of the condition for containers that cannot be admitted.
 const HELD: &str = "Docker";
@@ -38,7 +40,7 @@ impl Follower {
                 .filter_map(|one| Some((one, network.containers.get(&one.id)?)))
         };
         let others = self.other_networks(docker, listed).await?;
-        self.close_gate(all, &others).await;
+        let is_gated = self.close_gate(all, &others).await;
         // A network lists an address before the container does.
         let other_addresses = |id| {
             let endpoints = others.iter().filter_map(|other| other.containers.get(id));
@@ -62,11 +64,12 @@ impl Follower {
         let is_complete =
             running().filter(|(one, _)| one.has_started()).count() == network.containers.len();
         let held = self.handles.endpoints.set_docker(containers, ports).await;
-        self.pass_admitted(held.is_some() || stray.is_some()).await;
+        let rules = &self.handles.rules;
+        rules.set_other_gate(OtherGate::default()).await;
         let portless = self.handles.endpoints.docker_without_port();
         let is_starting =
             |one: &Listed| !one.has_started() && portless.iter().any(|name| name == one.name());
-        self.awaits_port = self.requests.is_some() && listed.iter().any(is_starting);
+        self.awaits_port = is_gated && listed.iter().any(is_starting);
         let is_waiting = is_waiting || held.is_some();
         let conditions = &self.handles.conditions;
         match held {
@@ -77,6 +80,20 @@ impl Follower {
         let added = self.added_address(network).await?;
         self.report(stray.or(added), listed);
         Ok(is_complete && !is_waiting)
+    }
+
+    /// Closes new containers until they are admitted, if it matters who they are: with policies, and
+    /// with several projects, whose names must not mix. Returns whether it does.
+    async fn close_gate(&mut self, all: &[Listed], others: &[Network]) -> bool {
+        let projects: BTreeSet<_> = all.iter().filter_map(Listed::project).collect();
+        self.save(DockerState {
+            has_projects: projects.len() > 1,
+            other_subnets: others.iter().flat_map(Network::subnets).collect(),
+            ..self.state.clone()
+        });
+        let is_gated = self.state.is_gated(&self.handles.settings);
+        self.handles.rules.set_gated(is_gated).await;
+        is_gated
     }
 
     /// With policies, Docker's own networks that these containers are in.

@@ -8,7 +8,7 @@ use crate::rules::{IpFamily, NOT_ADMITTED, address_set, drop_as, lookup, rule, s
 
 /// Adds them to one of the policies' tables. Both need them, because either may see a packet alone.
 ///
-/// They have no chain of their own. Removing its hook would empty all queues, also that of Docker's gate.
+/// They have no chain of their own. Removing its hook would empty all queues of packets.
 pub(in crate::policies) fn separate(table: &mut Table, all: &[Separated]) {
     let mut rules = Vec::new();
     for (number, separated) in all.iter().enumerate() {
