@@ -222,7 +222,7 @@ pub struct Node {
     /// When to probe the stored peers behind a NAT, at the latest.
     nat_peers_due: Option<Duration>,
     /// The reinstalled peers that get their links later, and when.
-    successors: BTreeMap<PeerId, (Duration, PeerUpdate)>,
+    deferred_links: BTreeMap<PeerId, (Duration, PeerUpdate)>,
     revisions: Revisions,
     outputs: VecDeque<Output>,
 }
@@ -259,7 +259,7 @@ impl Node {
             announcements: config.announces.then(|| Announcements::new(seed, now)),
             removals_checked: now,
             nat_peers_due: None,
-            successors: BTreeMap::new(),
+            deferred_links: BTreeMap::new(),
             revisions: Revisions::default(),
             outputs: VecDeque::new(),
         };
@@ -336,7 +336,10 @@ impl Node {
         if self.nat_peers_due.take_if(is_due).is_some() {
             self.probe_stored_peers(&[], now);
         }
-        for (_, (_, update)) in self.successors.extract_if(.., |_, (due, _)| *due <= now) {
+        for (_, (_, update)) in self
+            .deferred_links
+            .extract_if(.., |_, (due, _)| *due <= now)
+        {
             if let Some(links) = &mut self.peer_links {
                 links.update_peer(update, now);
             }
@@ -516,7 +519,7 @@ impl Node {
         [
             self.mesh.poll_timeout(),
             self.nat_peers_due,
-            self.successors.values().map(|(due, _)| *due).min(),
+            self.deferred_links.values().map(|(due, _)| *due).min(),
             self.peer_links.as_ref().and_then(Links::poll_timeout),
             addresses.and_then(Addresses::poll_timeout),
             sessions.and_then(PeerSessions::poll_timeout),

@@ -217,9 +217,9 @@ impl Endpoints {
         for attachment in gone {
             self.rules.remove(attachment.clone()).await;
         }
-        if !changed.is_empty() {
-            self.enforcement.await_acks().await;
-        }
+        let addresses = changed.iter().flat_map(|(_, pod)| &pod.interface.addresses);
+        let addresses = addresses.copied().collect();
+        self.enforcement.await_acks(&addresses).await;
         for (attachment, pod) in changed {
             let Some(entry) = entries.get_mut(&attachment) else {
                 continue;

@@ -207,12 +207,15 @@ impl Enforcement {
         }
     }
 
-    /// Gives the peers a moment to learn of a reused address. Until then its packets are dropped, and
-    /// TCP would repeat the first one only after a second.
-    pub async fn await_acks(&self) {
+    /// Gives the peers a moment to learn of these addresses, if they are reused. Until then their
+    /// packets are dropped, and TCP would repeat the first one only after a second.
+    pub async fn await_acks(&self, addresses: &BTreeSet<IpAddr>) {
         let mut changes = self.changes();
-        let is_open = || self.inventory.snapshot().policies().sequence.is_some();
-        let acknowledged = async { while is_open() && changes.changed().await.is_ok() {} };
+        let waits = || {
+            let reuse = self.reuse.lock();
+            reuse.unacknowledged().any(|one| addresses.contains(&one))
+        };
+        let acknowledged = async { while waits() && changes.changed().await.is_ok() {} };
         timeout(ACK_TIMEOUT, acknowledged)
             .await
             .ignore("the pod starts, and is kept from the late peers");

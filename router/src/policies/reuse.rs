@@ -118,7 +118,7 @@ impl Reuse {
             sequence: random / 2,
             ..Self::default()
         };
-        reuse.add_ended(saved.ended, now);
+        reuse.remember_ended(saved.ended, now);
         reuse
     }
 
@@ -137,10 +137,15 @@ impl Reuse {
 
     /// The number to announce, while a separation waits for its acknowledgement.
     pub(super) fn sequence(&self) -> Option<u64> {
+        self.unacknowledged().next().map(|_| self.sequence)
+    }
+
+    /// The reused addresses that wait for the acknowledgement of a node that is present.
+    pub(super) fn unacknowledged(&self) -> impl Iterator<Item = IpAddr> {
         let is_present = |id: &[u8; 8]| self.present.contains_key(&PeerId(*id));
-        let waits =
-            |one: &Absence| one.peers.iter().any(is_present) && !self.reused(one).is_empty();
-        self.absences.iter().any(waits).then_some(self.sequence)
+        let waits = move |one: &&Absence| one.peers.iter().any(is_present);
+        let waiting = self.absences.iter().filter(waits);
+        waiting.flat_map(|one| self.reused(one))
     }
 
     /// Takes in the inventory. Returns what has to be separated.
@@ -175,7 +180,7 @@ impl Reuse {
         let own = own.iter().flat_map(|(pod, id)| Owner::all(pod, id));
         let own = own.collect();
         let moved = self.moved(inventory, &own);
-        self.note_ended(moved, now);
+        self.end_owners(moved, now);
         let fixed = self.fixed;
         let elsewhere = || {
             let peers = inventory.peers();
@@ -226,16 +231,16 @@ impl Reuse {
         moved
     }
 
-    /// A node that this one misses may still have heard of these pods.
-    fn note_ended(&mut self, owners: Vec<Owner>, now: Instant) {
+    /// These pods have ended. A node that this one misses may still have heard of them.
+    fn end_owners(&mut self, owners: Vec<Owner>, now: Instant) {
         for absence in self.absences.iter_mut().filter(|_| !owners.is_empty()) {
             absence.known.extend(&owners);
             absence.known = Owner::merge(&absence.known);
         }
-        self.add_ended(owners, now);
+        self.remember_ended(owners, now);
     }
 
-    fn add_ended(&mut self, owners: Vec<Owner>, now: Instant) {
+    fn remember_ended(&mut self, owners: Vec<Owner>, now: Instant) {
         let (until, is_reused) = (now + MAX_DETECTION_TIME, false);
         let ended = owners
             .into_iter()
@@ -251,7 +256,7 @@ impl Reuse {
         elsewhere: impl Fn() -> Vec<Owner>,
         now: Instant,
     ) {
-        self.note_ended(self.owners.difference(&owners).copied().collect(), now);
+        self.end_owners(self.owners.difference(&owners).copied().collect(), now);
         self.ended.retain(|_, ended| now < ended.until);
         self.owners = owners;
         let is_new = |(former, ended): (&Owner, &Ended)| {
@@ -342,7 +347,7 @@ impl Reuse {
             if is_presumed {
                 let ended = absence.known.difference(&self.owners);
                 let ended = ended.filter(|former| !former.is_replaced(&self.owners));
-                self.add_ended(ended.copied().collect(), now);
+                self.remember_ended(ended.copied().collect(), now);
             }
             self.absences
                 .extend((!absence.peers.is_empty()).then_some(absence));

@@ -304,13 +304,13 @@ impl Node {
             PeerUpdate::Known { id, facts } => {
                 let mut all = self.announcements.iter_mut();
                 let replaces = all.any(|all| all.introduce(*id, &facts.name, now));
-                let earlier = self.successors.get(id).map(|(due, _)| *due);
+                let earlier = self.deferred_links.get(id).map(|(due, _)| *due);
                 if let Some(due) = earlier.or(replaces.then_some(now + SUCCESSOR_DELAY)) {
-                    self.successors.insert(*id, (due, update));
+                    self.deferred_links.insert(*id, (due, update));
                     return None;
                 }
             }
-            PeerUpdate::Gone { id, .. } => _ = self.successors.remove(id),
+            PeerUpdate::Gone { id, .. } => _ = self.deferred_links.remove(id),
             PeerUpdate::Doubted(_) => {}
         }
         Some(update)

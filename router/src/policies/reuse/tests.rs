@@ -238,7 +238,7 @@ fn fixed_address_is_kept_from_an_absent_node_if_its_former_pod_may_have_been_mis
         let (fixed, now) = ("10.32.0.0/16".parse().ok(), Instant::now());
         let mut reuse = Reuse::new(Saved::default(), fixed, 70, now);
         follow(&mut reuse, &Pods::new(), &others, now);
-        reuse.note_ended(moved, now);
+        reuse.end_owners(moved, now);
         follow(&mut reuse, &pod(2), &others, now + MAX_DETECTION_TIME);
         assert_eq!(!kept_from(&reuse, 0).is_empty(), is_kept);
     }

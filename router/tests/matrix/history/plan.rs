@@ -39,7 +39,7 @@ impl Plan {
         Self::with(random, settings, KINDS.iter().collect())
     }
 
-    /// A history that looks for leaks. Half of its events concern policies.
+    /// A history that looks for leaks. It also draws from [`SEAMS`], and may have an API server.
     pub(super) fn draw_seams(number: u64) -> Self {
         let random = &mut ChaCha8Rng::seed_from_u64(number);
         let settings = pick(random, SETTINGS.iter().filter(|one| one.guarded));
