@@ -472,9 +472,11 @@ impl Enforcement {
         let separated = self.separate(&inventory);
         // Without the spoof guard and the gate, any pod could pass for one that policies allow.
         let has_policies = self.policies().is_some_and(|count| count > 0);
+        let guards = self.guards.lock().clone();
         let mut wanted = Enforced {
             pods: inventory.interfaces().cloned().collect(),
-            is_guarded: has_policies || !self.guards.lock().is_empty() || !separated.is_empty(),
+            is_guarded: has_policies || !guards.is_empty() || !separated.is_empty(),
+            has_gateways: guards.contains(&Guard::Gateways),
             separated,
             docker_group: *self.docker_group.lock(),
             ..Enforced::default()

@@ -9,7 +9,6 @@ use hostnet::{Netlink, NetlinkError};
 use policy::{Tables, Update};
 use wire::Mac;
 
-use crate::policies::reuse::Separated;
 use crate::policies::rules::separation::separate;
 use crate::policies::rules::{Enforced, Generation, PolicyRules};
 use crate::policies::veth_filters;
@@ -27,8 +26,8 @@ pub struct PolicyKeeper {
     bridge_mac: Mac,
     /// See [`Enforced::is_guarded`]. `None` while the kernel keeps the rules of the last run.
     is_guarded: Option<bool>,
-    /// See [`Enforced::separated`], while there is no `state`.
-    separated: Vec<Separated>,
+    /// What the stamp follows while there is no `state`.
+    withdrawn: Enforced,
     filters: FilterState,
 }
 
@@ -67,7 +66,7 @@ impl PolicyKeeper {
             // Without a bridge, nothing is stamped yet.
             bridge_mac: bridge.ok().flatten().map_or(Mac::ZERO, |link| link.mac),
             is_guarded: None,
-            separated: Vec::new(),
+            withdrawn: Enforced::default(),
             filters: FilterState::Unknown,
         })
     }
@@ -95,15 +94,9 @@ impl PolicyKeeper {
     ///
     /// # Errors
     /// The kernel refuses.
-    pub fn withdraw(
-        &mut self,
-        Enforced {
-            is_guarded,
-            separated,
-            ..
-        }: Enforced,
-    ) -> Result<(), NftError> {
-        (self.state, self.is_guarded, self.separated) = (None, Some(is_guarded), separated);
+    pub fn withdraw(&mut self, rest: Enforced) -> Result<(), NftError> {
+        let is_guarded = rest.is_guarded;
+        (self.state, self.is_guarded, self.withdrawn) = (None, Some(is_guarded), rest);
         // The filters go before their stamp.
         if !is_guarded {
             self.keep_filters()
@@ -224,7 +217,7 @@ impl PolicyKeeper {
         if isolates(enforced) {
             self.rules.close(&mut tables, &self.missing);
         }
-        self.stamped(tables, &enforced.separated)
+        self.stamped(tables, enforced)
     }
 
     /// The tables while no policy has applied.
@@ -237,16 +230,19 @@ impl PolicyKeeper {
             chains: Vec::new(),
         });
         match self.is_guarded {
-            Some(true) => self.stamped(empty, &self.separated),
+            Some(true) => self.stamped(empty, &self.withdrawn),
             Some(false) | None => empty,
         }
     }
 
-    fn stamped(&self, mut tables: [Table; 2], separated: &[Separated]) -> [Table; 2] {
+    fn stamped(&self, mut tables: [Table; 2], enforced: &Enforced) -> [Table; 2] {
         let by_ip = !self.missing.contains(&Feature::BridgeNetfilter);
         stamp::add_chains(&mut tables, (&self.rules.bridge, self.bridge_mac), by_ip);
+        if enforced.has_gateways {
+            stamp::require_main_table(&mut tables[0], &self.rules.bridge);
+        }
         for table in &mut tables {
-            separate(table, separated);
+            separate(table, &enforced.separated);
         }
         tables
     }

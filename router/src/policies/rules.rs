@@ -80,6 +80,8 @@ pub struct Enforced {
     pub watch: Option<Watch>,
     /// Whether the pods have to be closed while rules are missing, even if no policy applies.
     pub is_guarded: bool,
+    /// Whether egress gateways are in use.
+    pub has_gateways: bool,
     /// The ID of Docker's control group, if rules can recognise it.
     pub docker_group: Option<u64>,
     /// See [`reuse`](super::reuse).
@@ -90,7 +92,7 @@ impl Enforced {
     pub(super) fn differs_only_in_verdicts(&self, other: &Self) -> bool {
         (&self.audited, &self.pods, &self.watch) == (&other.audited, &other.pods, &other.watch)
             && (self.is_guarded, self.docker_group) == (other.is_guarded, other.docker_group)
-            && self.separated == other.separated
+            && (self.has_gateways, &self.separated) == (other.has_gateways, &other.separated)
     }
 }
 

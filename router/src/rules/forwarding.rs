@@ -26,6 +26,7 @@ use wire::Vni;
 
 use super::Side::{Destination, Source};
 use super::probes::{LEAVING_SEQUENCE, beyond};
+use super::stamp;
 use super::{
     ACK, DST_NAT, ForPods, IpFamily, LEFT, OTHER_NETWORK, OUTSIDE_SOURCE, OuterInterfaces,
     PeerRoutes, ROUTER_PORT, RTN_LOCAL, RuleSettings, STALE_ROUTE, STRANGER, SYN, SwitchedPeers,
@@ -33,10 +34,11 @@ use super::{
     octets, rule, set,
 };
 
-/// `enum nf_ip_hook_priorities`: before connection tracking, for filtering, and after all others.
+/// `enum nf_ip_hook_priorities`: before connection tracking, and for filtering.
 const RAW: i32 = -300;
 const FILTER: i32 = 0;
-const LAST: i32 = i32::MAX;
+/// After all chains of other programs. Only those of the [stamp] follow.
+pub(super) const LAST: i32 = i32::MAX - 2;
 /// After the source NAT of iptables (100) and firewalld (110), so that their rules decide.
 const LAST_NAT: i32 = 1000;
 /// The set of interfaces that forward because of weft alone.
@@ -49,8 +51,8 @@ const FROM_OUTSIDE: &str = "from_outside";
 const THROUGH: &str = "through";
 /// The chain for datagrams to the port of VXLAN.
 const UNTRACKED: &str = "untracked";
-/// The chain for packets that leave. weft 0.4 clears the stamp in its chain `leaving`. After a
-/// rollback that chain is new, and so it runs before the one that stamps.
+/// The chain for packets that leave. weft 0.4 clears the stamp in its chain `leaving`, at the stamp's
+/// priority. After a rollback that chain is new, and so it runs before the one that stamps.
 pub(super) const LAST_CHAIN: &str = "last";
 /// Offset of the VNI from the UDP header.
 const VNI_OFFSET: u32 = 12;
@@ -98,7 +100,7 @@ impl RuleSettings {
         if !routes.switched.admitted.is_empty() {
             leaving.push(self.unmarked());
         }
-        let leaving = [routed, leaving].concat();
+        let leaving = [vec![stamp::answer(&self.bridge)], routed, leaving].concat();
         let ports = [self.kernel_vxlan_port(), self.vxlan_port];
         let untracked = |side| ports.map(|port| self.vxlan(side, port)).to_vec();
         let arriving = untracked(Meta::InName);

@@ -20,9 +20,11 @@ use hostnet::tc::{FilterQdisc, Hook};
 use hostnet::{Netlink, NetlinkError};
 use wire::Mac;
 
-use super::forwarding::LAST_CHAIN;
+use super::forwarding::{LAST, LAST_CHAIN};
 use super::switch::to_group;
-use super::{SwitchedPeers, TableKind, VETH_PREFIX, accept, chain, filter, is, load, rule, set};
+use super::{
+    SwitchedPeers, TableKind, VETH_PREFIX, accept, chain, filter, is, is_not, load, rule, set,
+};
 
 /// The start of the chains' names.
 const PREFIX: &str = "stamp_";
@@ -38,7 +40,7 @@ const PLUGINS_DONE: Duration = Duration::from_secs(2);
 pub fn add_chains([packets, frames]: &mut [Table; 2], (bridge, mac): (&str, Mac), by_ip: bool) {
     let last = |name, at, rules| chain(name, filter(at, i32::MAX), rules);
     let stamp = [&is_alive()[..], &mark(!STAMP, STAMP)].concat();
-    let on_bridge = |side| vec![Expr::Meta(side), is(&padded(bridge))];
+    let on_bridge = |side| on(side, bridge);
     let unstamped = rule([on_bridge(Meta::InName), mark(!STAMP, 0)].concat());
     let routed = vec![
         rule([on_bridge(Meta::OutName), stamp.clone(), vec![accept()]].concat()),
@@ -77,6 +79,38 @@ pub fn add_chains([packets, frames]: &mut [Table; 2], (bridge, mac): (&str, Mac)
     };
     packets.sets.push(alive.clone());
     frames.sets.push(alive);
+}
+
+/// Keeps the pods' packets from leaving the node while the main table is missing, which has the rules
+/// of the gateways. One chain sets the stamp's bit, and another drops the packet unless that table
+/// has [cleared](answer) it in between.
+pub fn require_main_table(packets: &mut Table, bridge: &str) {
+    let elsewhere = vec![Expr::Meta(Meta::OutName), is_not(&padded(bridge))];
+    let asked = [on(Meta::InName, bridge), elsewhere, mark(!STAMP, STAMP)];
+    let unanswered = [stamped_from(bridge), vec![Expr::Verdict(Verdict::Drop)]];
+    let chains = [
+        ("stamp_asked", LAST - 1, asked.concat()),
+        ("stamp_answered", LAST + 1, unanswered.concat()),
+    ];
+    packets.chains.extend(chains.map(|(name, priority, only)| {
+        let hook = filter(HookPoint::PostRouting, priority);
+        chain(name, hook, vec![rule(only)])
+    }));
+}
+
+/// The rule with which the main table shows that it exists. See [`require_main_table`].
+pub(super) fn answer(bridge: &str) -> Rule {
+    rule([stamped_from(bridge), mark(!STAMP, 0)].concat())
+}
+
+fn stamped_from(bridge: &str) -> Vec<Expr> {
+    let bit = STAMP.to_ne_bytes();
+    let is_stamped = vec![Expr::Meta(Meta::Mark), Expr::Mask(bit.to_vec()), is(&bit)];
+    [is_stamped, on(Meta::InName, bridge)].concat()
+}
+
+fn on(side: Meta, bridge: &str) -> Vec<Expr> {
+    vec![Expr::Meta(side), is(&padded(bridge))]
 }
 
 /// Adds rules for all packets that leave the bridge or the routing, also from IPVS.

@@ -654,6 +654,31 @@ fn i7_restarts_and_other_programs_move_no_connection() {
 }
 
 #[test]
+#[ignore = "needs namespaces: .ci/run"]
+fn pods_stay_inside_while_only_the_main_table_is_missing() {
+    let site = Site::bound(false, &[]);
+    await_next_hop(&site.world, NextHop::Vxlan);
+    // The standby would take over.
+    site.bind(&[FIRST], "");
+    eventually("the standby is gone", || {
+        site.routes(0).iter().all(|one| one.standby.is_empty())
+    });
+    let forbidden = site.only_from(&[FIRST]);
+    // The pod's node, and then its gateway.
+    for (node, verb) in [(0, "delete"), (1, "flush")] {
+        site.await_flows(&site.flows(0), FIRST);
+        site.world.signal_router(node, Signal::SIGSTOP).unwrap();
+        let netns = &site.world.nodes[node].netns;
+        nft(netns, &format!("{verb} table inet weft"));
+        let flows = site.flows(0);
+        assert!(flows.iter().all(|flow| flow.exchange(100).is_none()));
+        site.world.signal_router(node, Signal::SIGCONT).unwrap();
+    }
+    site.await_flows(&site.flows(0), FIRST);
+    forbidden.assert_none();
+}
+
+#[test]
 #[ignore = "needs namespaces: .ci/full"]
 fn reloads_move_no_connection_and_flows_outlast_a_flush() {
     let site = Site::bound(true, &[]);

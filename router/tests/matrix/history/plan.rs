@@ -7,7 +7,7 @@ use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{Rng as _, SeedableRng as _};
 
 use super::events::{Event, KINDS, Kind};
-use super::seam_events::{OF_API, SEAMS};
+use super::seam_events::{OF_API, OF_GATEWAY, SEAMS};
 use crate::case::Case;
 use crate::underlay::{Shape, UNDERLAYS};
 use crate::values::{Carrier, HANDOVERS, HOSTS, PATHS, Path, SETTINGS, Settings};
@@ -39,13 +39,15 @@ impl Plan {
         Self::with(random, settings, KINDS.iter().collect())
     }
 
-    /// A history that looks for leaks. It also draws from [`SEAMS`], and may have an API server.
+    /// A history that looks for leaks. It also draws from [`SEAMS`], and may have an API server
+    /// or a gateway.
     pub(super) fn draw_seams(number: u64) -> Self {
         let random = &mut ChaCha8Rng::seed_from_u64(number);
         let settings = pick(random, SETTINGS.iter().filter(|one| one.guarded));
         let [has_api, has_gateway] = [(); 2].map(|()| pick(random, [false, true]));
         let of_api = OF_API.iter().filter(|_| has_api);
-        let kinds = KINDS.iter().chain(SEAMS).chain(of_api);
+        let of_gateway = OF_GATEWAY.iter().filter(|_| has_gateway);
+        let kinds = KINDS.iter().chain(SEAMS).chain(of_api).chain(of_gateway);
         Self {
             has_api,
             has_gateway,

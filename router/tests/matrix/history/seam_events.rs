@@ -31,11 +31,22 @@ pub(super) const OF_API: &[Kind] = &[
     Kind { name: "api_outage", happen: api_outage, weight: 8,  nodes: ANY, lasts: true, target: Target::Network },
 ];
 
+#[rustfmt::skip]
+pub(super) const OF_GATEWAY: &[Kind] = &[
+    Kind { name: "delete_table", happen: delete_table, weight: 6, nodes: ANY, lasts: false, target: Target::Network },
+];
+
 /// Time for a released address to be given out again, and for its pod to send.
 const REUSE_TIME: Duration = Duration::from_secs(3);
 
 fn seams(history: &History) -> Result<&Seams> {
     history.seams.as_ref().context("the history has no seams")
+}
+
+/// Another program deletes only the table with the gateways' rules.
+fn delete_table(history: &History, event: &Event) -> Result<()> {
+    let script = "nft 'add table inet weft; delete table inet weft'";
+    history.machines[event.node].shell(script).map(drop)
 }
 
 fn jail(history: &History, event: &Event) -> Result<()> {
