@@ -637,6 +637,9 @@ impl Driver {
             Output::ToPods(frames) => self.outlets.send_to_pods(&frames),
             Output::Owners(owners) => {
                 self.outlets.set_owners(&owners);
+                if let Some(inventory) = &self.outlets.inventory {
+                    inventory.set_owners(owners.clone());
+                }
                 self.owners.send_replace(owners);
             }
             Output::Blocks(blocks) => drop(self.blocks.send_replace(blocks)),
@@ -650,6 +653,10 @@ impl Driver {
                     inventory.away(id);
                 }
             }
+            Output::Reinstalled(id) => match &self.outlets.inventory {
+                Some(inventory) => inventory.reinstalled(id),
+                None => self.node.handle(node::Input::MayLink(id), self.now()),
+            },
             Output::Load => self.with_disk(|disk| disk.ask(Job::Load)),
             Output::Store(batch) => self.with_disk(|disk| disk.ask(Job::Store(batch))),
             Output::StoreTargets(changes) => self.store_targets(changes),

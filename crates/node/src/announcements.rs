@@ -111,6 +111,8 @@ pub(crate) enum Output {
     },
     /// A peer is away until its next [`Output::Announced`].
     Away(PeerId),
+    /// The records that have just ended were those of this peer's former identity.
+    Reinstalled(PeerId),
     /// Ask the mesh whether these peers have left.
     Inquire(Vec<PeerId>),
 }
@@ -440,6 +442,7 @@ impl Announcements {
         let replaces = is_new && namesakes.iter().any(|other| self.peers[other].is_held);
         if replaces {
             self.withdraw(name, &[id], now);
+            self.outputs.push_back(Output::Reinstalled(id));
         }
         replaces
     }

@@ -108,6 +108,8 @@ pub enum Input {
     GroupMessages(Vec<Vec<u8>>),
     /// The pods were cut off from the router, so it may have missed such messages.
     PodsReopened,
+    /// The answer to [`Output::Reinstalled`].
+    MayLink(PeerId),
     /// All records that this node announces. Until the first, peers keep those of the last run.
     Announce(BTreeSet<Vec<u8>>),
     /// A peer's records that the caller has kept from its last run. They are fetched again unless
@@ -191,6 +193,9 @@ pub enum Output {
     },
     /// A peer's router has stopped or is unreachable. Its records stay valid.
     Away(PeerId),
+    /// The records that have just ended were those of this peer's former identity. It gets no link
+    /// until [`Input::MayLink`] says that no rule has them any more.
+    Reinstalled(PeerId),
     /// Read the state of the address pool.
     Load,
     /// Write a batch of changes to the state of the address pool, and sync.
@@ -221,8 +226,8 @@ pub struct Node {
     removals_checked: Duration,
     /// When to probe the stored peers behind a NAT, at the latest.
     nat_peers_due: Option<Duration>,
-    /// The reinstalled peers that get their links later, and when.
-    deferred_links: BTreeMap<PeerId, (Duration, PeerUpdate)>,
+    /// The reinstalled peers whose links wait for [`Input::MayLink`].
+    deferred_links: BTreeMap<PeerId, PeerUpdate>,
     revisions: Revisions,
     outputs: VecDeque<Output>,
 }
@@ -283,6 +288,13 @@ impl Node {
                 self.links_changed |= self.links.vtep_resolved(&name, resolved, now);
             }
             Input::PodsReopened => self.groups.iter_mut().for_each(|all| all.relearn(now)),
+            Input::MayLink(id) => {
+                if let Some(update) = self.deferred_links.remove(&id)
+                    && let Some(links) = &mut self.peer_links
+                {
+                    links.update_peer(update, now);
+                }
+            }
             Input::GroupMessages(frames) => {
                 if let Some(groups) = &mut self.groups {
                     groups.handle(&frames, now);
@@ -335,14 +347,6 @@ impl Node {
         let is_due = |due: &mut Duration| *due <= now || !self.mesh.is_holding();
         if self.nat_peers_due.take_if(is_due).is_some() {
             self.probe_stored_peers(&[], now);
-        }
-        for (_, (_, update)) in self
-            .deferred_links
-            .extract_if(.., |_, (due, _)| *due <= now)
-        {
-            if let Some(links) = &mut self.peer_links {
-                links.update_peer(update, now);
-            }
         }
         if let Some(links) = &mut self.peer_links
             && links.poll_timeout().is_some_and(|due| due <= now)
@@ -519,7 +523,6 @@ impl Node {
         [
             self.mesh.poll_timeout(),
             self.nat_peers_due,
-            self.deferred_links.values().map(|(due, _)| *due).min(),
             self.peer_links.as_ref().and_then(Links::poll_timeout),
             addresses.and_then(Addresses::poll_timeout),
             sessions.and_then(PeerSessions::poll_timeout),

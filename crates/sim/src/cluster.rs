@@ -576,6 +576,8 @@ impl Cluster {
             }
             Output::Announced { id, name, records } => self.announced(number, id, name, records),
             Output::Away(id) => self.away(number, id),
+            // Policies are not simulated.
+            Output::Reinstalled(id) => self.node_input(number, Input::MayLink(id)),
         }
     }
 

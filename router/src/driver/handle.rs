@@ -326,6 +326,11 @@ impl NodeHandle {
         self.send(Request::Input(node::Input::PodsReopened)).await;
     }
 
+    /// Says that no rule has the former pods of a reinstalled peer any more.
+    pub async fn may_link(&self, id: PeerId) {
+        self.send(Request::Input(node::Input::MayLink(id))).await;
+    }
+
     /// Passes on IGMP and MLD messages of pods.
     pub async fn group_messages(&self, frames: Vec<Vec<u8>>) {
         self.send(Request::Input(node::Input::GroupMessages(frames)))

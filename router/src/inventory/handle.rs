@@ -1,13 +1,13 @@
 //! Publishes the inventory.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::{Arc, MutexGuard};
 
 use control::AttachmentRef;
 use node::Record;
 use tokio::sync::watch;
-use wire::{PeerId, PeerName};
+use wire::{OwnedRange, PeerId, PeerName};
 
 use super::{News, OwnPod, Snapshot};
 use crate::settings::Settings;
@@ -23,6 +23,9 @@ pub struct Inventory {
     /// Events that `current` lacks. The next caller decodes them, so the driver never does.
     news: Shared<Vec<(PeerId, News)>>,
     acks: Shared<Acks>,
+    owners: Shared<Arc<[OwnedRange]>>,
+    /// The reinstalled peers that nobody has taken note of yet.
+    reinstalled: Shared<BTreeSet<PeerId>>,
     /// Grows with each change.
     changes: watch::Sender<u64>,
 }
@@ -33,6 +36,8 @@ impl From<Snapshot> for Inventory {
             current: Shared::new(Arc::new(snapshot)),
             news: Shared::default(),
             acks: Shared::default(),
+            owners: Shared::default(),
+            reinstalled: Shared::default(),
             changes: watch::Sender::new(0),
         }
     }
@@ -121,6 +126,28 @@ impl Inventory {
     /// The acknowledgements so far.
     pub fn acks(&self) -> MutexGuard<'_, Acks> {
         self.acks.lock()
+    }
+
+    /// Replaces the addresses that this node and the reachable ones own.
+    pub fn set_owners(&self, owners: Vec<OwnedRange>) {
+        *self.owners.lock() = owners.into();
+        self.notify();
+    }
+
+    /// Those addresses.
+    pub fn owners(&self) -> Arc<[OwnedRange]> {
+        Arc::clone(&self.owners.lock())
+    }
+
+    /// See [`node::Output::Reinstalled`]. Returns at once, too.
+    pub fn reinstalled(&self, id: PeerId) {
+        self.reinstalled.lock().insert(id);
+        self.notify();
+    }
+
+    /// The peers that were reinstalled since the last call. No later snapshot has their former pods.
+    pub fn take_reinstalled(&self) -> BTreeSet<PeerId> {
+        std::mem::take(&mut self.reinstalled.lock())
     }
 
     fn lock(&self) -> MutexGuard<'_, Arc<Snapshot>> {

@@ -194,12 +194,18 @@ impl Reconciler for Enforcer {
         let left_out = self.left_out;
         let inventory = self.inventory.snapshot();
         let is_judging = has_policies && enforcement.progress() > Progress::Reading;
+        // While the policies are read, the kernel keeps the rules of the last run.
+        let follows = !enforcement.is_on() || enforcement.progress() > Progress::Reading;
+        let reinstalled = follows.then(|| self.inventory.take_reinstalled());
         // The condition says why it fails.
         let is_stuck = enforcement.enforce().await.is_err() && is_judging;
         self.inventory
             .update(|all| all.set_policies(|own| own.is_stuck = is_stuck));
         if is_judging && !is_stuck {
             self.acknowledge(&inventory).await;
+        }
+        for id in reinstalled.into_iter().flatten() {
+            self.node.may_link(id).await;
         }
         let left_out = (left_out > 0).then(|| {
             format!(

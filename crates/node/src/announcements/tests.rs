@@ -78,7 +78,7 @@ impl Pair {
                         Output::Announced { records, .. } => {
                             self.known[at] = records.iter().map(|record| record.to_vec()).collect();
                         }
-                        Output::Away(_) | Output::Inquire(_) => {}
+                        Output::Away(_) | Output::Reinstalled(_) | Output::Inquire(_) => {}
                     }
                 }
             }
@@ -421,6 +421,7 @@ fn recalled_records_are_withdrawn_once_a_namesake_is_known() {
         records: Vec::new(),
     };
     assert_eq!(node.poll_output(), Some(withdrawn));
+    assert_eq!(node.poll_output(), Some(Output::Reinstalled(id(2))));
 }
 
 #[test]

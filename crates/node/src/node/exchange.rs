@@ -11,9 +11,6 @@ use crate::addresses::{self, Addresses, Answer, Request};
 use crate::announcements::{self, Announcements};
 use crate::joining::{self, JoinRequest};
 
-/// Time for the kernel's rules to follow withdrawn announcements.
-const SUCCESSOR_DELAY: Duration = Duration::from_secs(1);
-
 impl Node {
     /// Passes outputs between the parts until none has anything to say.
     pub(super) fn exchange(&mut self, now: Duration) {
@@ -137,6 +134,9 @@ impl Node {
                     .push_back(Output::Announced { id, name, records });
             }
             announcements::Output::Away(id) => self.outputs.push_back(Output::Away(id)),
+            announcements::Output::Reinstalled(id) => {
+                self.outputs.push_back(Output::Reinstalled(id));
+            }
             announcements::Output::Inquire(ids) => {
                 self.mesh.handle(mesh::Input::Inquire(ids), now);
             }
@@ -304,9 +304,8 @@ impl Node {
             PeerUpdate::Known { id, facts } => {
                 let mut all = self.announcements.iter_mut();
                 let replaces = all.any(|all| all.introduce(*id, &facts.name, now));
-                let earlier = self.deferred_links.get(id).map(|(due, _)| *due);
-                if let Some(due) = earlier.or(replaces.then_some(now + SUCCESSOR_DELAY)) {
-                    self.deferred_links.insert(*id, (due, update));
+                if replaces || self.deferred_links.contains_key(id) {
+                    self.deferred_links.insert(*id, update);
                     return None;
                 }
             }
