@@ -8,7 +8,7 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::str::FromStr;
 
-use ipnet::{IpNet, Ipv6Net};
+use ipnet::{IpNet, IpSubnets, Ipv4Subnets, Ipv6Net, Ipv6Subnets};
 
 /// The range of the default network.
 const DEFAULT: &str = "10.32.0.0/12";
@@ -129,6 +129,17 @@ impl Ranges {
             both.reverse();
         }
         both.into_iter().flatten()
+    }
+
+    /// The fewest networks that cover these addresses of the ring, and their counterparts.
+    pub fn covering(self, first: IpAddr, last: IpAddr) -> impl Iterator<Item = IpNet> {
+        let networks: Option<IpSubnets> = match (first, last) {
+            (IpAddr::V4(first), IpAddr::V4(last)) => Some(Ipv4Subnets::new(first, last, 0).into()),
+            (IpAddr::V6(first), IpAddr::V6(last)) => Some(Ipv6Subnets::new(first, last, 0).into()),
+            _ => None,
+        };
+        let networks = networks.into_iter().flatten();
+        networks.flat_map(move |network| self.counterparts(network))
     }
 
     /// The address of the ring that an address of either network stands for.

@@ -137,7 +137,7 @@ impl Enforcement {
         );
         let random = random::number().unwrap_or_default();
         let mut reuse = Reuse::new(saved, settings.fixed_subnet(), random, now);
-        reuse.follow(&inventory.snapshot(), &Acks::new(), now);
+        reuse.follow(&inventory.snapshot(), (&Acks::new(), &[]), now);
         let (lookups, learner) = lookups::load(settings);
         let rules = PolicyRules {
             bridge: settings.bridge.clone(),
@@ -516,7 +516,8 @@ impl Enforcement {
     /// Finds the reused addresses, and asks for the acknowledgements that they wait for.
     fn separate(&self, inventory: &Arc<Snapshot>) -> Vec<Separated> {
         let (mut reuse, acks) = (self.reuse.lock(), self.inventory.acks().clone());
-        let separated = reuse.follow(inventory, &acks, Instant::now());
+        let owners = self.inventory.owners();
+        let separated = reuse.follow(inventory, (&acks, &owners), Instant::now());
         let sequence = reuse.sequence();
         if sequence != inventory.policies().sequence {
             self.inventory

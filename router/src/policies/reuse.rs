@@ -8,6 +8,7 @@
 //! number, which the others acknowledge once their kernels enforce the announcement.
 
 mod owner;
+mod separated;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -16,10 +17,11 @@ use std::time::{Duration, Instant};
 
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
-use wire::PeerId;
+use wire::{OwnedRange, PeerId};
 
 use crate::inventory::{Acks, Peer, Snapshot};
 use owner::Owner;
+pub use separated::Separated;
 
 /// A router that hangs may count as present for this long.
 const MAX_DETECTION_TIME: Duration = Duration::from_secs(45);
@@ -27,8 +29,6 @@ const MAX_DETECTION_TIME: Duration = Duration::from_secs(45);
 const MAX_SPREAD_TIME: Duration = Duration::from_secs(1);
 /// The oldest absences beyond this number are merged, which only closes more.
 const MAX_ABSENCES: usize = 16;
-/// A longer list of addresses would delay the pod's start, so the pod is kept from all other nodes.
-const MAX_UNAWARE: usize = 4096;
 
 /// Nodes that have missed the same announcements.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -49,17 +49,6 @@ struct Absence {
 pub(super) struct Saved {
     absences: Vec<Absence>,
     ended: Vec<Owner>,
-}
-
-/// Addresses between which no packet may pass.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Separated {
-    /// Those of this node's pods.
-    pub reused: BTreeSet<IpAddr>,
-    /// Those of the nodes that have not caught up, and of their pods.
-    pub others: BTreeSet<IpAddr>,
-    /// Whether `others` has this node's addresses instead, and all the rest is meant.
-    pub is_inverted: bool,
 }
 
 /// The state of a peer that may have policies.
@@ -152,7 +141,7 @@ impl Reuse {
     pub(super) fn follow(
         &mut self,
         inventory: &Arc<Snapshot>,
-        acks: &Acks,
+        (acks, ranges): (&Acks, &[OwnedRange]),
         now: Instant,
     ) -> Vec<Separated> {
         if self.is_idle && !self.is_concerned(inventory) {
@@ -187,7 +176,7 @@ impl Reuse {
             Vec::from_iter(peers.flat_map(|(_, peer)| Owner::fixed(peer, fixed)))
         };
         self.update(own, &peers, elsewhere, now);
-        let separated = self.separate(inventory, now);
+        let separated = self.separate(inventory, ranges, now);
         self.is_idle = separated.is_empty() && self.present.is_empty();
         self.is_idle &= self.absences.iter().all(|one| self.reused(one).is_empty());
         separated
@@ -358,38 +347,29 @@ impl Reuse {
         self.due = due.filter(|due| now < *due).min();
     }
 
-    fn separate(&mut self, inventory: &Snapshot, now: Instant) -> Vec<Separated> {
+    fn separate(
+        &mut self,
+        inventory: &Snapshot,
+        ranges: &[OwnedRange],
+        now: Instant,
+    ) -> Vec<Separated> {
         let (mut separated, mut late) = (Vec::new(), None);
         for absence in &self.absences {
             let reused = self.reused(absence);
             if reused.is_empty() {
                 continue;
             }
-            let ids = absence.peers.iter().copied().map(PeerId);
-            let peers = ids.filter_map(|id| Some((id, inventory.peer(id)?)));
-            // A node without pods judges nothing.
-            let peers = Vec::from_iter(peers.filter(|(_, peer)| !peer.pods.is_empty()));
-            let is_late = |id: &PeerId| self.present.get(id).is_none_or(|one| one.due <= now);
-            let mut ids = peers.iter().map(|(id, _)| *id);
+            let unaware = BTreeSet::from_iter(absence.peers.iter().copied().map(PeerId));
             // A host that is switched off is no fault, so a mere gap raises no condition.
             let mut known = absence.known.iter();
             let mistaken = known.find(|former| former.is_replaced(&self.owners));
-            late = late.or(mistaken.map(|former| former.address).zip(ids.find(is_late)));
-            // A node forwards what it gets at a published port.
-            let unaware = peers.iter().flat_map(|(_, peer)| peer.all_addresses());
-            let unaware = Vec::from_iter(unaware.take(MAX_UNAWARE).copied());
-            let is_inverted = unaware.len() == MAX_UNAWARE;
-            let others: BTreeSet<_> = match is_inverted {
-                true => inventory.own_addresses().copied().collect(),
-                false => unaware.into_iter().collect(),
+            let is_late = |id: &PeerId| {
+                let has_pods = inventory.peer(*id).is_some_and(|it| !it.pods.is_empty());
+                has_pods && self.present.get(id).is_none_or(|one| one.due <= now)
             };
-            if !others.is_empty() {
-                separated.push(Separated {
-                    reused,
-                    others,
-                    is_inverted,
-                });
-            }
+            let first_late = unaware.iter().copied().find(is_late);
+            late = late.or(mistaken.map(|former| former.address).zip(first_late));
+            separated.push(Separated::new(reused, &unaware, inventory, ranges));
         }
         self.late = late;
         separated

@@ -275,7 +275,7 @@ pub(super) fn is_in(family: IpFamily, side: Side, set: &str) -> Vec<Expr> {
 }
 
 /// The set with the networks of one family.
-pub(super) fn set_of(family: IpFamily, name: &str, networks: &BTreeSet<IpNet>) -> Set {
+pub(crate) fn set_of(family: IpFamily, name: &str, networks: &BTreeSet<IpNet>) -> Set {
     let own = networks.iter().filter(|network| family.has(network.addr()));
     let elements = ranges(&own.copied().collect());
     Set {

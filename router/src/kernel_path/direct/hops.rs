@@ -6,11 +6,10 @@ use std::net::IpAddr;
 use hostnet::errors::ResultExt as _;
 use hostnet::kernel::Feature;
 use hostnet::sysctl;
-use ipnet::{IpNet, IpSubnets, Ipv4Subnets, Ipv6Subnets};
 use node::Node;
 use node::kernel_path::Reason;
 use node::kernel_path::direct::{Gateway, Gateways, HostState};
-use wire::{NextHop, OwnedRange, PeerId};
+use wire::{NextHop, PeerId};
 
 use crate::kernel_path::Handles;
 use crate::kernel_path::routes::KernelRoutes;
@@ -91,16 +90,6 @@ fn direct(
     found.ok_or(Reason::NoCommonIpv6Subnet)
 }
 
-/// The fewest networks that cover a range.
-fn networks(range: &OwnedRange) -> impl Iterator<Item = IpNet> {
-    let networks: Option<IpSubnets> = match (range.first, range.last) {
-        (IpAddr::V4(first), IpAddr::V4(last)) => Some(Ipv4Subnets::new(first, last, 0).into()),
-        (IpAddr::V6(first), IpAddr::V6(last)) => Some(Ipv6Subnets::new(first, last, 0).into()),
-        _ => None,
-    };
-    networks.into_iter().flatten()
-}
-
 /// Collects the settings, and what the address plan and the inventory say.
 pub(super) fn host_state(handles: &Handles) -> HostState {
     let settings = &handles.settings;
@@ -115,7 +104,7 @@ pub(super) fn host_state(handles: &Handles) -> HostState {
     };
     for range in handles.node.owners().borrow().iter() {
         if range.is_block {
-            let both = networks(range).flat_map(|net| settings.ranges.counterparts(net));
+            let both = settings.ranges.covering(range.first, range.last);
             host.blocks.entry(range.owner).or_default().extend(both);
         } else {
             let both = |end: IpAddr| {

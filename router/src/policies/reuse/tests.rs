@@ -198,8 +198,8 @@ fn fixed_address_of_another_node_is_kept_from_a_third_until_it_acknowledges() {
         let (fixed, now) = ("10.32.0.0/16".parse().ok(), Instant::now());
         let mut reuse = Reuse::new(Saved::default(), fixed, 70, now);
         let mut follow = |own: &Snapshot, acked| {
-            let acks = [(PeerId([3; 8]), acked)].into();
-            let separated = reuse.follow(&Arc::new(own.clone()), &acks, now);
+            let acks = [2, 3].map(|number| (PeerId([number; 8]), acked)).into();
+            let separated = reuse.follow(&Arc::new(own.clone()), (&acks, &[]), now);
             (separated, reuse.sequence().unwrap_or_default())
         };
         let mut own = node(1, &[]);
@@ -209,17 +209,56 @@ fn fixed_address_of_another_node_is_kept_from_a_third_until_it_acknowledges() {
         follow(&own, 0);
         let (attachment, pod) = own_pod(namespace, "pod", FIXED);
         own.add_pod(attachment, pod);
-        let [reused, others] = [FIXED, SERVER].map(|text| [text.parse().unwrap()].into());
+        let own_address: IpAddr = FIXED.parse().unwrap();
         let separated = Separated {
-            reused,
-            others,
-            is_inverted: false,
+            reused: [own_address].into(),
+            closed: range().networks().collect(),
+            open: [own_address.into()].into(),
         };
         let expected = Vec::from_iter(is_kept.then_some(separated));
         let (found, sequence) = follow(&own, 0);
         assert_eq!(found, expected);
         assert_eq!(follow(&own, sequence + 1).0, expected);
         assert_eq!(follow(&own, sequence).0, []);
+    }
+}
+
+#[test]
+fn reused_address_reaches_only_what_is_known_to_be_on_nodes_that_have_caught_up() {
+    let id = |number| PeerId([number; 8]);
+    let mut own = Snapshot::new("n1".parse().unwrap(), range(), false);
+    // Node 2 is reachable and lags. Nodes 3 and 4 have caught up, but node 4 has gone away since.
+    for number in [2, 3, 4] {
+        let mut node = Snapshot::new(format!("n{number}").parse().unwrap(), range(), false);
+        let (attachment, pod) = own_pod("db", "pod", &format!("10.32.{number}.2"));
+        node.add_pod(attachment, pod);
+        node.set_addresses([[IpAddr::from([192, 0, 2, number])].into(), [].into()]);
+        own.update_peers([announced(number, node.announcements())]);
+    }
+    let owned = [2, 3].map(|number| OwnedRange {
+        first: [10, 32, number, 0].into(),
+        last: [10, 32, number, 255].into(),
+        owner: wire::Owner::Peer(id(number)),
+        is_block: true,
+    });
+    let found = Separated::new(BTreeSet::new(), &[id(2)].into(), &own, &owned);
+    for (address, is_reached) in [
+        ("10.32.2.2", false),
+        ("10.32.2.99", false),
+        ("192.0.2.2", false),
+        ("10.32.9.9", false),
+        ("10.32.3.99", true),
+        ("10.32.4.2", true),
+        ("192.0.2.3", true),
+        ("203.0.113.9", true),
+    ] {
+        let address: IpAddr = address.parse().unwrap();
+        let has = |set: &BTreeSet<IpNet>| set.iter().any(|one| one.contains(&address));
+        assert_eq!(
+            has(&found.open) || !has(&found.closed),
+            is_reached,
+            "{address}"
+        );
     }
 }
 

@@ -4,6 +4,7 @@ use hostnet::nft::{Family, Table};
 
 use crate::policies::reuse::Separated;
 use crate::rules::Side::{Destination, Source};
+use crate::rules::peer_routes::set_of;
 use crate::rules::{IpFamily, NOT_ADMITTED, address_set, drop_as, lookup, rule, stamp};
 
 /// Adds them to one of the policies' tables. Both need them, because either may see a packet alone.
@@ -12,19 +13,23 @@ use crate::rules::{IpFamily, NOT_ADMITTED, address_set, drop_as, lookup, rule, s
 pub(in crate::policies) fn separate(table: &mut Table, all: &[Separated]) {
     let mut rules = Vec::new();
     for (number, separated) in all.iter().enumerate() {
-        let names = ["reused", "others"].map(|name| format!("{name}_{number}"));
+        let names = ["reused", "closed", "open"].map(|name| format!("{name}_{number}"));
+        let [reused, closed, open] = &names;
         for family in IpFamily::ALL {
-            let sets = names.iter().zip([&separated.reused, &separated.others]);
-            let sets = sets.map(|(name, addresses)| address_set(family, name, addresses));
-            table.sets.extend(sets);
-            for sides in [[Source, Destination], [Destination, Source]] {
-                let sets = names.iter().zip([false, separated.is_inverted]);
-                let is_in = sides
-                    .into_iter()
-                    .zip(sets)
-                    .flat_map(|(side, (name, absent))| {
-                        [family.load(side), lookup(&family.name(name), absent)]
-                    });
+            table.sets.extend([
+                address_set(family, reused, &separated.reused),
+                set_of(family, closed, &separated.closed),
+                set_of(family, open, &separated.open),
+            ]);
+            for [own, other] in [[Source, Destination], [Destination, Source]] {
+                let sets = [
+                    (own, reused, false),
+                    (other, closed, false),
+                    (other, open, true),
+                ];
+                let is_in = sets.into_iter().flat_map(|(side, name, absent)| {
+                    [family.load(side), lookup(&family.name(name), absent)]
+                });
                 let of_family = match table.family {
                     Family::Bridge => family.frames(),
                     _ => family.packets(),
