@@ -4,6 +4,7 @@
 
 mod nodes;
 
+use std::cell::Cell;
 use std::io::{Read as _, Write as _};
 use std::net::{IpAddr, TcpStream, UdpSocket};
 use std::process::Command;
@@ -190,6 +191,8 @@ impl Site {
 struct Flow {
     client: UdpSocket,
     server: UdpSocket,
+    /// The number of the last exchange, which fills its datagrams.
+    number: Cell<u8>,
 }
 
 impl Flow {
@@ -199,18 +202,31 @@ impl Flow {
         for socket in [&client, &server] {
             socket.set_read_timeout(Some(SOON)).unwrap();
         }
-        Self { client, server }
+        Self {
+            client,
+            server,
+            number: Cell::new(0),
+        }
     }
 
     /// The source that the server sees, if its answer arrives.
     fn exchange(&self, size: usize) -> Option<IpAddr> {
-        let mut data = vec![7; size];
+        self.number.update(|last| last.wrapping_add(1));
+        let data = vec![self.number.get(); size];
+        // A late datagram of an earlier exchange may come first.
+        let receive = |socket: &UdpSocket| loop {
+            let mut buffer = vec![0; size];
+            let (length, source) = socket.recv_from(&mut buffer).ok()?;
+            if buffer[..length] == data {
+                return Some(source);
+            }
+        };
         self.client
             .send_to(&data, self.server.local_addr().unwrap())
             .ok()?;
-        let (_, source) = self.server.recv_from(&mut data).ok()?;
+        let source = receive(&self.server)?;
         self.server.send_to(&data, source).ok()?;
-        (self.client.recv(&mut data).ok()? == size).then_some(source.ip())
+        receive(&self.client).map(|_| source.ip())
     }
 }
 
