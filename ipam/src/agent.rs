@@ -156,7 +156,7 @@ pub struct Agent {
     /// Number of this node's latest block that was freed.
     freed: u32,
     awaits_record: bool,
-    /// Blocks of other nodes, from their mesh entries. Nodes of earlier releases have none.
+    /// Blocks of other nodes, from their mesh entries.
     named: BTreeMap<PeerName, Vec<NodeBlock>>,
     peers: BTreeMap<PeerName, Peer>,
     /// Other nodes that are often off.
@@ -290,7 +290,8 @@ impl Agent {
             Input::Gossip { from, payload } => match Message::decode(&payload) {
                 // An unknown message type from a newer release.
                 Ok((_, None)) => {}
-                Ok((range, Some(message))) => {
+                Ok((None, Some(_))) => self.refuse(&from, "no range identity".to_owned()),
+                Ok((Some(range), Some(message))) => {
                     self.note_clock(&from, &payload);
                     self.receive(&from, range, message, now);
                 }

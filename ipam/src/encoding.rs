@@ -36,7 +36,7 @@ struct DeltaMessage {
     owners: Vec<String>,
     #[prost(message, repeated, tag = "3")]
     segments: Vec<SegmentMessage>,
-    // 4 was used by earlier releases.
+    // 4 is reserved.
     #[prost(message, repeated, tag = "5")]
     members: Vec<MemberMessage>,
 }

@@ -19,7 +19,7 @@ pub(crate) fn is_set(unix_ms: u64) -> bool {
 }
 
 /// The identity of a range. When several ranges meet, the greatest identity wins: the latest reset,
-/// then the earliest start. Rings of releases without identities count as the oldest range.
+/// then the earliest start. Rings that were stored without one count as the oldest range.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct RangeId {
     /// When an operator last reset the range, in milliseconds since 1970. 0: never.
@@ -51,7 +51,7 @@ impl RangeId {
         random: Reverse(u32::MAX),
     };
 
-    /// The range of a ring that an earlier release wrote.
+    /// The range of a ring that was stored without an identity.
     pub(crate) const UNNAMED: Self = Self {
         reset: 0,
         started: Reverse(0),

@@ -43,7 +43,7 @@ impl Member {
 /// A date in days since 1970.
 pub(crate) type Day = u32;
 
-/// The date of an entry that has just changed, or that comes from weft 0.2.
+/// The date of an entry that has just changed, or that was stored without one.
 pub(crate) const UNDATED: Day = 0;
 
 /// The nodes that take part, and those that were removed recently.

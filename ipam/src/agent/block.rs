@@ -280,10 +280,6 @@ impl Agent {
     /// Whether this node needs a block, or another node that records one of its blocks.
     pub(super) fn seeks_block(&self, now: Duration) -> bool {
         let paused = self.search.paused_until.is_some_and(|until| until > now);
-        #[cfg(test)]
-        if self.without == Some(super::tests::Without::Blocks) {
-            return false;
-        }
         let free_to = self.is_admitted() && !self.leaving && !self.awaits_record;
         free_to
             && !paused
@@ -334,8 +330,7 @@ impl Agent {
         true
     }
 
-    /// A release without blocks gives the requested place as a part of the pool. Turns it into the
-    /// block.
+    /// Turns the requested place into the block, if it has come as a part of the pool.
     pub(super) fn reserve_given(&mut self, now: Duration) {
         let asked = self.wants.asked_for_block();
         if let Some(place) = asked.filter(|place| self.is_own_pool(*place)) {

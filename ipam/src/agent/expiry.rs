@@ -5,12 +5,9 @@
 //! whether it counts as removed or not. So a node that returns with an old roster cannot bring back
 //! the nodes that were removed meanwhile.
 //!
-//! Clocks may differ, and weft 0.2 drops no name. So the messages of a take-over are merged whole,
+//! Clocks may differ. So the messages of a take-over are merged whole,
 //! which makes two rosters equal. Answers and Updates add no expired name. While a take-over is
 //! unconfirmed, no removed name expires.
-//!
-//! Names return for as long as a node runs weft 0.2. If its disk is older than a week, take-overs
-//! wait for the nodes that only it remembers: for another week, or until they are removed again.
 
 use std::time::Duration;
 

@@ -48,7 +48,7 @@ impl Agent {
         self.unsaved = true;
     }
 
-    /// Notes the fixed addresses in use at the start. Earlier releases have not remembered them.
+    /// Notes the fixed addresses in use at the start. The stored state may lack them.
     pub(super) fn remember_used(&mut self) {
         let fixed = fixed_subnet(self.default_net()).map(Range::of);
         let used = fixed.into_iter();

@@ -32,15 +32,10 @@ impl Agent {
     pub(super) fn receive(
         &mut self,
         from: &PeerName,
-        range: Option<RangeId>,
+        theirs: RangeId,
         message: Message,
         now: Duration,
     ) {
-        // Releases without identities count as members of this node's range, unless that was reset.
-        let theirs = range.unwrap_or(match self.range {
-            known if known == RangeId::NONE || known.reset > 0 => RangeId::UNNAMED,
-            known => known,
-        });
         let mine = self.allocator.universe();
         let other = message.universe().filter(|other| *other != mine);
         let peer = self.peers.entry(from.clone()).or_default();

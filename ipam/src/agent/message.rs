@@ -46,7 +46,7 @@ pub(super) enum Message {
     Confirm {
         round: u64,
         delta: Delta,
-        /// The hashes of the sender's roster. Earlier releases send the whole roster instead.
+        /// The hashes of the sender's roster.
         roster: Vec<u64>,
     },
     /// Confirms take-overs, with everything that the sender knows about these ranges, the parts of
@@ -118,7 +118,7 @@ struct Envelope {
 }
 
 /// The sender's clock, in milliseconds since 1970. It is appended to an [`Envelope`], whose decoder
-/// ignores it, as do earlier releases.
+/// ignores it.
 #[derive(Clone, PartialEq, prost::Message)]
 struct ClockMessage {
     #[prost(uint64, tag = "12")]
@@ -130,7 +130,7 @@ pub(super) fn append_clock(payload: &mut Vec<u8>, unix_ms: u64) {
     payload.extend(ClockMessage { unix_ms }.encode_to_vec());
 }
 
-/// The sender's clock, if it is set and the release tells it.
+/// The sender's clock, if it is set.
 pub(super) fn clock(payload: &[u8]) -> Option<u64> {
     let clock = ClockMessage::decode(payload).ok()?.unix_ms;
     (clock > 0).then_some(clock)
@@ -165,7 +165,7 @@ enum Body {
     Ack(AckMessage),
     #[prost(message, tag = "8")]
     Held(HeldMessage),
-    // 9 was used by earlier releases.
+    // 9 is reserved.
     #[prost(message, tag = "10")]
     Recall(RecallMessage),
 }
@@ -400,32 +400,6 @@ impl Message {
             Body::Recall(RecallMessage {}) => Self::Recall,
         })
     }
-}
-
-#[cfg(test)]
-fn clear_numbers(delta: &mut Delta) {
-    for segment in &mut delta.segments {
-        segment.claim.block = 0;
-    }
-}
-
-/// Converts a message to the form that a release without node blocks sends or understands.
-#[cfg(test)]
-pub(super) fn without_blocks(bytes: &[u8]) -> Vec<u8> {
-    let (_, message) = Message::decode(bytes).unwrap();
-    let mut message = message.unwrap();
-    match &mut message {
-        Message::Answer { delta, .. } | Message::Update { delta, .. } => clear_numbers(delta),
-        Message::Confirm { delta, roster, .. } | Message::Ack { delta, roster, .. } => {
-            clear_numbers(delta);
-            roster.clear();
-        }
-        Message::Request(request) => request.block_above = None,
-        _ => {}
-    }
-    let mut envelope = Envelope::decode(&*message.encode(RangeId::NONE)).unwrap();
-    envelope.range = None;
-    envelope.encode_to_vec()
 }
 
 pub(super) fn write_range_id(id: RangeId) -> RangeMessage {

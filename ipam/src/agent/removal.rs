@@ -45,13 +45,9 @@ pub enum RemoveError {
         /// Its name.
         name: PeerName,
     },
-    /// A node runs a release whose mesh entries do not name blocks. It would bring the old ring
-    /// back.
-    #[error(
-        "node {name} does not announce its block: it is starting, or runs an earlier release of weft that has \
-         to be updated first"
-    )]
-    EarlierRelease {
+    /// The mesh entry of a node names no blocks yet. It would bring the old ring back.
+    #[error("node {name} does not announce its block yet: try again when it has started")]
+    Starting {
         /// Its name.
         name: PeerName,
     },
@@ -397,11 +393,7 @@ impl Agent {
         if !self.merge(from, delta, now) || !self.is_admitted() || round != self.round_id() {
             return;
         }
-        let news = match hashes {
-            // An earlier release sends its whole roster.
-            [] => self.ring().roster().differing(&delta.roster.hashes()),
-            _ => self.ring().roster().differing(hashes),
-        };
+        let news = self.ring().roster().differing(hashes);
         if !news.is_empty() {
             return self.send_confirm(from, news);
         }

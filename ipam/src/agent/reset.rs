@@ -69,7 +69,7 @@ impl Agent {
         }
         let mut others = self.reachable_peers().into_iter();
         if let Some(name) = others.find(|name| !self.named.contains_key(name)) {
-            return Err(RemoveError::EarlierRelease { name });
+            return Err(RemoveError::Starting { name });
         }
         if let Some((name, by)) = self.behind(unix_ms, now) {
             // Its answer tells whether somebody has set its clock since.

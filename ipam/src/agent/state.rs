@@ -15,7 +15,7 @@ use crate::range_id::RangeId;
 struct StateMessage {
     #[prost(message, repeated, tag = "1")]
     blocked: Vec<BlockedMessage>,
-    // 2 to 4 were used by earlier releases.
+    // 2 to 4 are reserved.
     #[prost(uint32, tag = "5")]
     answered_gone: u32,
     #[prost(message, optional, tag = "6")]
@@ -33,7 +33,7 @@ struct StateMessage {
     named: Vec<NamedMessage>,
     #[prost(bool, tag = "12")]
     block_from_other_range: bool,
-    /// All blocks but the first. Earlier releases have one.
+    /// All blocks but the first.
     #[prost(bytes = "vec", tag = "13")]
     further_blocks: Vec<u8>,
     /// The fixed addresses that this node has used.
@@ -141,7 +141,7 @@ impl Agent {
     }
 }
 
-/// The state as a release with one block per node writes it.
+/// A stored state that has only the first block.
 #[cfg(test)]
 pub(super) fn without_further_blocks(state: &[u8]) -> Vec<u8> {
     let mut state = StateMessage::decode(state).unwrap();

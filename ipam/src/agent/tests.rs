@@ -37,6 +37,4 @@ pub(super) enum Without {
     Confirmation,
     /// A node that returns allocates before it has heard from another.
     Admission,
-    /// A node does not look for a block, like one of an earlier release.
-    Blocks,
 }

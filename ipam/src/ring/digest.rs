@@ -38,7 +38,7 @@ impl Ring {
                         .add(&claim.epoch.to_be_bytes())
                         .add(&claim.version.to_be_bytes())
                         .add_text(claim.owner.as_str());
-                    // Zero is skipped, so that releases without node blocks compute the same hash.
+                    // Zero is skipped, as all releases do: they compare these hashes.
                     if claim.block > 0 {
                         hashes[at].add(&claim.block.to_be_bytes());
                     }

@@ -373,28 +373,9 @@ fn a_block_within_the_own_pool_is_recorded() {
     assert_eq!(block(&world, "d").range, own);
 }
 
-/// Nodes of a release without blocks treat the request as one for a part of the pool.
+/// Nodes whose ring has no blocks choose the part of the pool where their pods are.
 #[test]
-fn new_nodes_get_a_block_from_earlier_releases() {
-    let mut world = World::new("10.32.0.0/12");
-    world.earlier = ["a", "b"].map(name).into();
-    world.start_divided(&["a", "b"], &["a", "b"]);
-    for node in ["c", "d"] {
-        world.start(node);
-        world.pass(SOON);
-        let range = block(&world, node).range;
-        assert_eq!(range.size(), 256);
-        world.allocate(node, "pod").unwrap();
-    }
-    for node in ["a", "b", "c", "d"] {
-        let tokens = world.agent(node).ring().tokens();
-        assert!(tokens < 16, "{:?}", world.agent(node).ring());
-    }
-}
-
-/// Nodes of a release without blocks choose the part of the pool where their pods are.
-#[test]
-fn nodes_of_an_earlier_release_get_blocks_around_their_pods() {
+fn nodes_without_blocks_get_blocks_around_their_pods() {
     let mut world = World::of("10.0.0.0/20", &["a", "b"], &["a", "b"]);
     for node in ["a", "b"] {
         let range = block(&world, node).range;

@@ -156,9 +156,9 @@ fn freed_blocks_are_not_used_again() {
     assert!(numbers.min().unwrap() > last);
 }
 
-/// An earlier release keeps only the first block. It runs between two runs of this one.
+/// A stored state may have only the first block.
 #[test]
-fn blocks_return_after_an_earlier_release() {
+fn blocks_return_if_only_the_first_is_stored() {
     let mut world = with_pods("10.32.0.0/12", 1000);
     let blocks = world.agent("b").blocks().to_vec();
     world.crash("b");

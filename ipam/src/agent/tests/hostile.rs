@@ -330,32 +330,19 @@ fn a_reset_from_a_clock_that_is_ahead_is_refused() {
     }
 }
 
-/// That node sends no range identity, and would bring the old ring back.
+/// That node would bring the old ring back.
 #[test]
-fn the_pool_is_not_reset_while_an_earlier_release_runs() {
+fn the_pool_is_not_reset_while_a_node_announces_no_block() {
     let mut world = World::new(NET);
-    world.earlier = [name("b")].into();
     world.start_divided(&["a", "b"], &["a", "b"]);
     world.ask("a", |agent, now| {
         let reset = |agent: &mut crate::Agent, gone| agent.reset_pool(&name(gone), TODAY, 7, now);
-        let earlier = reset(agent, "evil").unwrap_err();
-        assert_eq!(earlier, RemoveError::EarlierRelease { name: name("b") });
+        agent.named.remove(&name("b"));
+        let starting = reset(agent, "evil").unwrap_err();
+        assert_eq!(starting, RemoveError::Starting { name: name("b") });
         let connected = reset(agent, "b").unwrap_err();
         assert_matches!(connected, RemoveError::Connected { .. });
         let myself = reset(agent, "a").unwrap_err();
         assert_matches!(myself, RemoveError::Myself { .. });
     });
-    // If it was down during the reset, its old ring has no effect.
-    world.crash("b");
-    world.ask("a", |agent, now| {
-        agent.reset_pool(&name("evil"), TODAY, 7, now).unwrap();
-    });
-    world.pass_unchecked(SOON);
-    let ring = world.agent("a").ring().clone();
-    world.restart("b");
-    for _ in 0..30 {
-        world.deliver();
-    }
-    let a = world.agent("a").ring();
-    assert_eq!(a.pool_of(&name("b")), ring.pool_of(&name("b")));
 }

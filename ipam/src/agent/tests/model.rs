@@ -89,7 +89,7 @@ struct Protocol {
     returns: u8,
     connections: u8,
     /// If there are any, removals also free the blocks. Between them, a node keeps all names and takes
-    /// back expired ones, like weft 0.2.
+    /// back expired ones.
     expiries: u8,
     /// A node is not removed if only it knows of a running node or of a node's block.
     known: bool,

@@ -45,7 +45,7 @@ fn names(agent: &Agent) -> Vec<&str> {
         .collect()
 }
 
-/// A node without a clock drops no name, like one of weft 0.2.
+/// A node without a clock drops no name.
 #[test]
 fn names_expire_also_beside_a_node_that_keeps_them() {
     for dated in [&["a", "b", "c"][..], &["a", "b"]] {

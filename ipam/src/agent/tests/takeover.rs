@@ -433,24 +433,20 @@ fn a_return_known_only_to_a_removed_node_is_reported_as_conflict() {
     }
 }
 
-/// A node that has missed the removal learns of it before its acknowledgement counts. Earlier
-/// releases send their whole roster instead of its hashes.
+/// A node that has missed the removal learns of it before its acknowledgement counts.
 #[test]
 fn whoever_confirms_knows_which_nodes_were_removed() {
-    for earlier in [None, Some("a"), Some("c")] {
-        let mut world = World::new("10.0.0.0/24");
-        world.earlier = earlier.map(name).into_iter().collect();
-        world.start_divided(&["a", "b", "c", "d"], &["a", "b", "c", "d"]);
-        world.crash("d");
-        world.cut("a", "c");
-        world.cut("b", "c");
-        world.remove("a", "d");
-        world.settle();
-        assert!(world.agent("c").ring().roster().is_alive(&name("d")));
-        assert_eq!(world.agent("a").view().waiting, [name("c")]);
-        world.reach_again("a", "c");
-        world.settle();
-        assert_eq!(world.agent("a").view().waiting, [], "{earlier:?}");
-        assert!(!world.agent("c").ring().roster().is_alive(&name("d")));
-    }
+    let mut world = World::new("10.0.0.0/24");
+    world.start_divided(&["a", "b", "c", "d"], &["a", "b", "c", "d"]);
+    world.crash("d");
+    world.cut("a", "c");
+    world.cut("b", "c");
+    world.remove("a", "d");
+    world.settle();
+    assert!(world.agent("c").ring().roster().is_alive(&name("d")));
+    assert_eq!(world.agent("a").view().waiting, [name("c")]);
+    world.reach_again("a", "c");
+    world.settle();
+    assert_eq!(world.agent("a").view().waiting, []);
+    assert!(!world.agent("c").ring().roster().is_alive(&name("d")));
 }

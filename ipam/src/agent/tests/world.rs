@@ -6,7 +6,6 @@ use std::time::Duration;
 use ipnet::IpNet;
 use wire::PeerName;
 
-use crate::agent::message::without_blocks;
 use crate::ring::tests::{divided, name, universe};
 use crate::{
     Agent, AgentSettings, AllocateError, Allocation, AllocationKey, Allocator, Input, NodeBlock,
@@ -46,8 +45,6 @@ pub(super) struct World {
     /// The version of the latest entry.
     version: u64,
     pub(super) now: Duration,
-    /// Nodes of a release without node blocks.
-    pub(super) earlier: BTreeSet<PeerName>,
     /// The disabled part of the protocol.
     without: Option<super::Without>,
     /// Nodes that all can reach and that never answer. Messages to them count.
@@ -72,14 +69,13 @@ impl World {
             entries: BTreeMap::new(),
             version: 0,
             now: Duration::ZERO,
-            earlier: BTreeSet::new(),
             without: None,
             phantoms: BTreeSet::new(),
             bytes: 0,
         }
     }
 
-    /// A settled cluster. `owners` own the pool, as a release without node blocks left it. The
+    /// A settled cluster. `owners` own the pool, in a ring without node blocks. The
     /// others join.
     pub(super) fn of(net: &'static str, names: &[&str], owners: &[&str]) -> Self {
         let mut world = Self::new(net);
@@ -155,10 +151,7 @@ impl World {
             Allocator::restore(me.clone(), disk.ring, HOLD_DOWN, disk.allocations, []).unwrap();
         let settings = self.settings[&me].clone();
         let mut agent = Agent::start(allocator, &disk.state, settings, self.now).unwrap();
-        agent.without = match self.earlier.contains(&me) {
-            true => Some(super::Without::Blocks),
-            false => self.without,
-        };
+        agent.without = self.without;
         let roaming = self.settings.iter().filter(|(_, of)| of.roaming);
         agent.set_roaming(roaming.map(|(name, _)| name.clone()).collect());
         self.agents.insert(me.clone(), agent);
@@ -205,7 +198,7 @@ impl World {
     fn publish(&mut self, me: &PeerName) {
         let blocks = self.agents.get(me).and_then(Agent::own_blocks);
         let known = self.entries.entry(me.clone()).or_default();
-        let (Some(blocks), false) = (blocks, self.earlier.contains(me)) else {
+        let Some(blocks) = blocks else {
             return;
         };
         if known.get(me).is_none_or(|(_, before)| *before != blocks) {
@@ -231,9 +224,7 @@ impl World {
             }
         }
         let now = self.now;
-        if let Some(agent) = self.agents.get_mut(me)
-            && !self.earlier.contains(me)
-        {
+        if let Some(agent) = self.agents.get_mut(me) {
             let blocks = news.into_iter().map(|(of, (_, blocks))| (of, blocks));
             agent.note_blocks(blocks, now);
             self.flush(me);
@@ -343,11 +334,7 @@ impl World {
             for to in to {
                 if self.linked(me, &to) {
                     self.bytes += message.payload.len();
-                    let payload = match self.earlier.contains(me) || self.earlier.contains(&to) {
-                        true => without_blocks(&message.payload),
-                        false => message.payload.clone(),
-                    };
-                    self.post(me, &to, Letter::Gossip(payload));
+                    self.post(me, &to, Letter::Gossip(message.payload.clone()));
                 }
             }
         }
