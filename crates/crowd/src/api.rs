@@ -8,12 +8,9 @@ mod tests;
 
 use std::future::IntoFuture;
 use std::net::{SocketAddr, TcpListener};
-use std::path::Path;
-use std::process::Command;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use anyhow::Context as _;
 use hostnet::NetNs;
 use serde_json::{Value, json};
 use tokio::runtime::{Builder, Runtime};
@@ -36,19 +33,9 @@ pub(crate) struct ApiServer {
 struct Shared(Arc<Mutex<Store>>);
 
 impl ApiServer {
-    /// The record has the form that a cluster of this router would have.
-    pub(crate) fn start(weft: &Path, netns: &NetNs, options: &Options) -> anyhow::Result<Self> {
-        let version = Command::new(std::path::absolute(weft)?)
-            .arg("--version")
-            .output();
-        let version = version
-            .with_context(|| format!("run {}", weft.display()))?
-            .stdout;
-        let is_old = [b"weft 0.2.", b"weft 0.3."]
-            .iter()
-            .any(|old| version.starts_with(*old));
+    pub(crate) fn start(netns: &NetNs, options: &Options) -> anyhow::Result<Self> {
         let store = Shared::default();
-        objects::populate(&mut store.lock(), options, is_old);
+        objects::populate(&mut store.lock(), options);
         let listener = netns.run(|| TcpListener::bind((GATEWAY, 0)))??;
         listener.set_nonblocking(true)?;
         let address = listener.local_addr()?;

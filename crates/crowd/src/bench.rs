@@ -61,7 +61,7 @@ impl<'a> Bench<'a> {
         eprintln!("crowd: {} runs in {}", weft.display(), dir.path().display());
         let peers = network.peers.run(|| Peers::new(options))??;
         let peers = PeerThread::spawn(peers, &network.peers)?;
-        let api = ApiServer::start(weft, &network.peers, options)?;
+        let api = ApiServer::start(&network.peers, options)?;
         let weft = std::path::absolute(weft)?;
         Ok(Self {
             router: Router::start(&weft, dir.path(), &network.node, &api.kubeconfig(), options)?,

@@ -32,9 +32,6 @@ pub struct Options {
     /// Give the router the last name of all Nodes instead of the first; skips the phase delete
     #[arg(long)]
     last: bool,
-    /// Let all peers probe the new router at once, as weft 0.2 does
-    #[arg(long)]
-    pub(crate) storm: bool,
     /// Phases to run, always in the order below [default: all]
     #[arg(long, value_name = "PHASE,...", value_delimiter = ',')]
     phases: Vec<Phase>,

@@ -542,11 +542,7 @@ impl BuildArgs {
             encrypted: self.encrypt,
             router_args: [
                 ("--datapath", Some(&*self.datapath)),
-                // Earlier releases lack `auto`.
-                (
-                    "--shortcut",
-                    Some(&*self.shortcut).filter(|it| *it != "auto"),
-                ),
+                ("--shortcut", Some(&*self.shortcut)),
                 ("--log-level", self.log_level.as_deref()),
                 ("--range", self.dual.then_some("dual")),
             ]

@@ -17,18 +17,13 @@ const RECORD_UID: &str = "00000000-0000-4000-8000-000000000001";
 pub(super) const REGISTRATIONS: &str = "registrations";
 const TIME: &str = "2026-01-01T00:00:00Z";
 
-/// `is_old`: the peers register in the ConfigMap, as weft 0.3.0 does.
-pub(super) fn populate(store: &mut Store, options: &Options, is_old: bool) {
-    if !is_old {
-        store.define(REGISTRATIONS);
-    }
+pub(super) fn populate(store: &mut Store, options: &Options) {
+    store.define(REGISTRATIONS);
     let range = options.range();
-    let mut data = json!({ "range": range, "id": range_id().to_string(), "password": "yes" });
+    let data = json!({ "range": range, "id": range_id().to_string(), "password": "yes" });
     store.add("nodes", node(options.router_name(), ROUTER));
     for index in 0..options.nodes {
-        if let Some((key, uid)) = add_node(store, index) {
-            data[key] = uid.into();
-        }
+        join(store, index);
     }
     store.add(
         "configmaps",
@@ -51,14 +46,6 @@ pub(super) fn populate(store: &mut Store, options: &Options, is_old: bool) {
     store.define("services");
 }
 
-/// Adds the Node of a new peer, and its entry in the record.
-pub(crate) fn join(store: &mut Store, index: usize) {
-    if let Some((key, uid)) = add_node(store, index) {
-        let patched = store.patch("configmaps", RECORD, json!({ "data": { key: uid } }));
-        patched.expect("the record exists");
-    }
-}
-
 /// A pod on the router's node.
 pub(crate) fn pod(name: &str, app: usize, node: &str) -> Value {
     let labels: Value = labels(app).parse().expect("the labels are JSON");
@@ -68,19 +55,15 @@ pub(crate) fn pod(name: &str, app: usize, node: &str) -> Value {
     })
 }
 
-/// Adds a Registration too, or else returns the key and value for the ConfigMap.
-fn add_node(store: &mut Store, index: usize) -> Option<(String, String)> {
+/// Adds the Node of a peer, and its Registration.
+pub(crate) fn join(store: &mut Store, index: usize) {
     let (name, address) = (peer_name(index), peer_address(index));
     store.add("nodes", node(name.as_str(), address));
-    if store.all(REGISTRATIONS).is_none() {
-        return Some((format!("node.{name}"), uid(address)));
-    }
     let spec = json!({ "record": RECORD_UID, "node": uid(address), "admitted": "yes" });
     store.add(
         REGISTRATIONS,
         json!({ "metadata": { "name": name.as_str() }, "spec": spec }),
     );
-    None
 }
 
 fn uid(address: Ipv4Addr) -> String {

@@ -76,7 +76,7 @@ impl Peers {
         let mut link =
             known.unwrap_or_else(|| Link::new(peer, router, &self.options, &mut self.random, now));
         // A peer that joins later has no links yet, so it does not wait.
-        let spread = match index < nodes && !self.options.storm {
+        let spread = match index < nodes {
             true => mesh::links::LinkTiming::greeting_spread(nodes),
             false => Duration::ZERO,
         };

@@ -16,7 +16,7 @@ const FIRST_POD: u128 = 3;
 const NODE: u64 = 1;
 
 pub(super) struct Pods {
-    /// Changes with each start of the peer, as in weft 0.3.
+    /// Changes with each start of the peer.
     pub(super) run: u64,
     peer: usize,
     range: Range,

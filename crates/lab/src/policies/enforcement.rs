@@ -54,7 +54,7 @@ pub(crate) fn wait(
 /// Fails while the router has to be waited for.
 fn ensure_enforced(node: &Node, version: &str) -> anyhow::Result<()> {
     let status = node.client().status()?;
-    let reason = unready(&status.version, status.node.policy_files.as_ref(), version);
+    let reason = unready(status.node.policy_files.as_ref(), version);
     // A router with policies turned off enforces nothing.
     let Some(reason) = reason.filter(|_| status.node.policies.is_some()) else {
         return Ok(());
@@ -65,11 +65,9 @@ fn ensure_enforced(node: &Node, version: &str) -> anyhow::Result<()> {
     bail!("the router {reason} them{}", String::from_iter(messages))
 }
 
-/// Why a router of this release is waited for, if the files have this version.
-fn unready(release: &str, read: Option<&PolicyFilesStatus>, version: &str) -> Option<&'static str> {
+/// Why a router is waited for, if the files have this version.
+fn unready(read: Option<&PolicyFilesStatus>, version: &str) -> Option<&'static str> {
     match read {
-        // It never says what it has read.
-        None if release == "0.3.0" => None,
         Some(read) if read.version == version => (!read.enforced).then_some("does not enforce"),
         _ => Some("has not read"),
     }
@@ -79,12 +77,9 @@ fn unready(release: &str, read: Option<&PolicyFilesStatus>, version: &str) -> Op
 mod tests {
     use super::*;
 
-    const RELEASE: &str = env!("CARGO_PKG_VERSION");
-
     #[test]
-    fn a_router_that_has_read_nothing_is_waited_for_unless_it_is_old() {
-        assert_eq!(unready(RELEASE, None, "a"), Some("has not read"));
-        assert_eq!(unready("0.3.0", None, "a"), None);
+    fn a_router_that_has_read_nothing_is_waited_for() {
+        assert_eq!(unready(None, "a"), Some("has not read"));
     }
 
     #[test]
@@ -96,7 +91,7 @@ mod tests {
         ] {
             let version = version.to_owned();
             let read = PolicyFilesStatus { version, enforced };
-            assert_eq!(unready(RELEASE, Some(&read), "new"), expected, "{read:?}");
+            assert_eq!(unready(Some(&read), "new"), expected, "{read:?}");
         }
     }
 }
