@@ -267,8 +267,7 @@ spec:
             path: /proc/sys/net
             type: Directory
 ---
-# A port without an address, for virtual machines. The socket keeps the plugin of an earlier release
-# from attaching them to the pod network.
+# A port without an address, for virtual machines.
 apiVersion: k8s.cni.cncf.io/v1
 kind: NetworkAttachmentDefinition
 metadata:
@@ -279,7 +278,7 @@ metadata:
 spec:
   config: |-
     {"cniVersion": "1.0.0", "name": "vms", "type": "weft-cni", "network": "vms",
-     "socket": "/run/weft@vms/weft.sock", "capabilities": {"mac": true}, "ipam": {}}
+     "capabilities": {"mac": true}, "ipam": {}}
 ---
 # A port with an address of the network's range, for pods.
 apiVersion: k8s.cni.cncf.io/v1
@@ -292,4 +291,4 @@ metadata:
 spec:
   config: |-
     {"cniVersion": "1.0.0", "name": "vms-ipam", "type": "weft-cni", "network": "vms",
-     "socket": "/run/weft@vms/weft.sock", "capabilities": {"ips": true, "mac": true}}
+     "capabilities": {"ips": true, "mac": true}}

@@ -43,8 +43,7 @@ pub(crate) struct Config {
     pub(crate) role: Role,
     /// `network`: which of the node's routers attaches the pod.
     pub(crate) network: Option<Network>,
-    /// `"ipam": {}` beside `network`: the interface gets no address. Without `network`, it gets one,
-    /// as in earlier releases.
+    /// `"ipam": {}` beside `network`: the interface gets no address. Without `network`, it gets one.
     pub(crate) no_address: bool,
     /// Whether another network has the pod's default route.
     pub(crate) is_secondary: bool,

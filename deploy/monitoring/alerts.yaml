@@ -228,14 +228,6 @@ spec:
           annotations:
             summary: '{{ $labels.instance }}: pods of a Namespace cannot reach the outside'
             description: 'a Namespace''s annotation `weft/egress` is invalid, or none of its gateways works. Run `weft status egress`. `weft status` on the node has the details.'
-        - alert: WeftEgressIgnored
-          expr: weft_conditions{condition="egress_ignored"} > 0
-          for: 5m
-          labels:
-            severity: warning
-          annotations:
-            summary: '{{ $labels.instance }}: egress ignored'
-            description: 'pods on nodes with weft 0.3 ignore `weft/egress`, and leave under their node''s address. Update those nodes. `weft status` on the node has the details.'
         - alert: WeftEgressRoutes
           expr: weft_conditions{condition="egress_routes"} > 0
           for: 5m

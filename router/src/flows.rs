@@ -333,7 +333,6 @@ impl Sums {
             span: episode.span(now),
             attempts: Some(episode.attempts),
             repeated_bytes: episode.evidence.repeated_bytes,
-            is_witness: false,
             other_failures: episode.evidence.other_failures(episode.key.protocol == TCP),
             working_servers: episode.working_servers,
             asked: Some(episode.evidence.asked.failed())

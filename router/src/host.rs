@@ -339,7 +339,7 @@ impl Host {
     }
 
     /// This node's blocks from the bridge's alternative names, which survive the loss of the state
-    /// directory. The alias has another format that older versions read.
+    /// directory.
     ///
     /// # Errors
     /// The kernel does not answer.
@@ -537,7 +537,7 @@ impl Host {
         }
     }
 
-    /// With proxy ARP, which earlier releases turn on, the node would attract packets for other
+    /// With proxy ARP, the node would attract packets for other
     /// subnets of the overlay and route them to its gateway in the clear (I4). Returns the change.
     fn end_proxy_arp(&mut self) -> anyhow::Result<Option<String>> {
         let name = sysctl::interface(sysctl::Family::V4, &self.spec.name, "proxy_arp");

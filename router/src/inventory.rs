@@ -45,7 +45,7 @@ pub use workload::workload;
 /// The label of a pod whose labels are not known. If its namespace is not known either, that is
 /// empty.
 pub const UNKNOWN: &str = "weft/unknown";
-/// The label of a container whose health check fails. As a label, it passes routers of 0.3 too.
+/// The label of a container whose health check fails.
 pub const UNHEALTHY: &str = "weft/unhealthy";
 /// The annotation or label that mutes a pod's failures. It is announced as a label.
 pub const MUTE: &str = "weft/mute";

@@ -207,7 +207,7 @@ async fn publish_events(node: &str, reporter: &Reporter, cluster: &Cluster) {
             }
             match publisher.publish(&notice).await {
                 Ok(()) => events.published(&notice.reason, started.elapsed()),
-                // The manifest of an earlier release does not allow it. The error has the remedy.
+                // The error has the remedy.
                 Err(error @ ApiFailure::Forbidden { .. }) if !has_warned => {
                     has_warned = true;
                     tracing::warn!(%error, "Kubernetes Event refused");
@@ -382,19 +382,6 @@ impl RouterActions for NodeActions<'_> {
         read.await.unwrap_or_default()
     }
 
-    async fn updated_peers(&self) -> BTreeSet<String> {
-        let read = self.handles.node.read(|node, now| {
-            // Removals and Registrations came with the same release.
-            let updated = node
-                .mesh()
-                .peers(now)
-                .into_iter()
-                .filter(|peer| peer.can_remove);
-            updated.map(|peer| peer.name.to_string()).collect()
-        });
-        read.await.unwrap_or_default()
-    }
-
     async fn changed(&self) {
         self.changes.lock().await.changed().await;
     }
@@ -459,7 +446,11 @@ impl RouterActions for NodeActions<'_> {
 
     fn report(&self, report: Report) {
         let mut trouble = self.trouble.lock();
-        match self.removals.trouble().map_or(report, Report::Trouble) {
+        let report = match (report, self.removals.trouble()) {
+            (Report::Well, Some(why)) => Report::Trouble(why),
+            (report, _) => report,
+        };
+        match report {
             Report::Well => {
                 if let Some((_, Some(_))) = trouble.take() {
                     self.handles.conditions.clear(Trouble::KubernetesApi);

@@ -260,7 +260,6 @@ fn peer(
         control_via: view.via.as_ref().map(ToString::to_string),
         control_hops: view.hops.map(|hops| hops.try_into().unwrap_or(u32::MAX)),
         version: view.version.clone(),
-        can_remove: view.can_remove,
         state,
         reason,
         since_secs: link_views
@@ -380,7 +379,6 @@ fn unknown_target(view: &TargetView) -> Option<PeerStatus> {
         control_via: None,
         control_hops: None,
         version: None,
-        can_remove: false,
         state,
         reason: view.reason.clone(),
         since_secs: 0,
@@ -450,7 +448,6 @@ fn vtep_peer(vtep: &Vtep, used: &VtepUse, links: &LinkMap<'_>, now: Duration) ->
         control_via: None,
         control_hops: None,
         version: None,
-        can_remove: false,
         state: if link.is_some() {
             PeerState::Up
         } else {
@@ -585,7 +582,6 @@ mod tests {
             kernel_port: 0,
             rtt: None,
             version: None,
-            can_remove: false,
             roaming: false,
         };
         let status = peer(&view, &HashMap::new(), None, |id| id.to_string());

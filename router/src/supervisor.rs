@@ -161,8 +161,8 @@ struct Child {
     pid: Pid,
     /// Ends when no thread of the router runs any more, long before the process is gone.
     socket: UnixStream,
-    /// See [`Supervised::signals`]. Routers up to 0.3.0 have none.
-    signals: Option<UnixStream>,
+    /// See [`Supervised::signals`].
+    signals: UnixStream,
     last: LastError,
     started: Instant,
     /// When it was told to make room for the next one.
@@ -173,7 +173,7 @@ struct Child {
 }
 
 impl Child {
-    fn new(pid: Pid, socket: UnixStream, signals: Option<UnixStream>, last: LastError) -> Self {
+    fn new(pid: Pid, socket: UnixStream, signals: UnixStream, last: LastError) -> Self {
         Self {
             pid,
             socket,
@@ -192,21 +192,16 @@ impl Child {
             return;
         }
         // CRI-O's AppArmor profile can deny all signals within a container.
-        let sent = kill(self.pid, signal).or_else(|refusal| match self.signals.as_ref() {
-            Some(mut socket) => socket.write_all(&[signal as u8]),
-            None => Err(refusal.into()),
-        });
+        let sent = kill(self.pid, signal).or_else(|_| (&self.signals).write_all(&[signal as u8]));
         sent.or_warn("cannot signal the router");
     }
 
     fn report_refusal(&self, reason: &str) {
-        if let Some(mut socket) = self.signals.as_ref() {
-            let reason = &reason[..reason.floor_char_boundary(MAX_REFUSAL_LEN)];
-            let line = [&[RELOAD as u8], reason.as_bytes(), b"\n"].concat();
-            socket
-                .write_all(&line)
-                .or_warn("cannot tell the router of the refused reload");
-        }
+        let reason = &reason[..reason.floor_char_boundary(MAX_REFUSAL_LEN)];
+        let line = [&[RELOAD as u8], reason.as_bytes(), b"\n"].concat();
+        (&self.signals)
+            .write_all(&line)
+            .or_warn("cannot tell the router of the refused reload");
     }
 
     fn ask(&mut self, signal: Signal) {
@@ -333,7 +328,7 @@ pub fn supervise(
                     },
                 ));
             }
-            Side::Parent(pid) => Child::new(Pid::from_raw(pid), socket, Some(to_router), last),
+            Side::Parent(pid) => Child::new(Pid::from_raw(pid), socket, to_router, last),
         };
         drop((to_parent, signals));
         let message = match next {
@@ -402,7 +397,7 @@ impl Parent {
                 let answer = asked.and_then(|()| Message::receive(&socket));
                 let (message, kit) = answer.context("the running router does not hand over")?;
                 self.held.take(message, kit);
-                // They come before the kit, or not at all from an earlier release.
+                // They come before the kit, if the router has any.
                 for_sockets.set_nonblocking(true)?;
                 if let Ok((message, queue)) = Message::receive(&for_sockets) {
                     self.held.take(message, queue);

@@ -42,8 +42,7 @@ pub enum Message {
         run: u64,
         /// What to report.
         request: Box<SurveyRequest>,
-        /// False from 0.3.0. It expects a server's node to list the failures of other nodes'
-        /// clients, and blames the link if a complete report lacks them.
+        /// Always true. Without it, 0.4.0 marks its report as incomplete.
         #[serde(default)]
         reads_traces: bool,
     },

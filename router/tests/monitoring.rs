@@ -27,21 +27,18 @@ const PATIENCE: Duration = Duration::from_secs(60);
 /// What Prometheus asks for.
 const OPENMETRICS: &str = "application/openmetrics-text;version=1.0.0;q=0.5,*/*;q=0.2";
 
-/// Names of version 0.2 that are in people's dashboards. Its other counters have kept their names.
+/// Names that are in people's dashboards.
 const OLD_NAMES: &[&str] = &[
     "weft_build_info",
     "weft_conditions",
     "weft_drops_total",
     "weft_ipam_addresses",
-    "weft_ipam_gossip_bytes",
-    "weft_ipam_gossip_messages",
     "weft_ipam_pending",
     "weft_ipam_plan",
     "weft_ipam_ready",
     "weft_link_bytes_total",
     "weft_link_encrypted",
     "weft_link_frames_total",
-    "weft_link_loss_percent",
     "weft_link_mtu_bytes",
     "weft_link_next_hop",
     "weft_link_path",

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{EndKind, Problem, legacy};
+use crate::{EndKind, Problem};
 
 /// How connections fail.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
@@ -21,12 +21,6 @@ pub enum Failure {
     ClientStalled,
     /// The connection opens, and the first segments of the server's data never arrive.
     Incomplete,
-    /// From weft 0.2 only: the server's program is slow.
-    Hung,
-    /// From weft 0.2 only: no answer, although the server's listen queue has room.
-    Filtered,
-    /// From weft 0.2 only: no answer, because the server's listen queue is full.
-    QueueFull,
     /// No pod has the server's address, which is in the pods' range.
     Gone,
     /// No answer. Also a failure that this version does not know.
@@ -43,9 +37,7 @@ impl Failure {
             Self::Refused => "refused",
             Self::Rejected => "rejected",
             Self::ServerStalled | Self::ClientStalled | Self::Incomplete => "stalled",
-            Self::Hung => "kept waiting",
-            Self::QueueFull => "listen queue full",
-            Self::Filtered | Self::Unanswered => "no answer",
+            Self::Unanswered => "no answer",
         }
     }
 
@@ -87,12 +79,9 @@ pub struct FailedFlow {
     /// When they have failed.
     #[serde(flatten)]
     pub span: Span,
-    /// `None` from a router that does not count.
+    /// `None` for a denied connection.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub attempts: Option<Attempts>,
-    /// From weft 0.3 only: whether another node counts them.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub is_witness: bool,
     /// Where the client sends, if that is not the server: a Service, or a port of a node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub asked: Option<FailedEnd>,
@@ -107,7 +96,7 @@ pub struct FailedFlow {
 impl FailedFlow {
     /// Whether it can be part of a problem. Whoever sends a ping sees its result.
     pub fn matters(&self) -> bool {
-        self.protocol != "icmp" && self.failure != Failure::Hung
+        self.protocol != "icmp"
     }
 
     /// Whether the server is one of a few outside servers that fail among many. That is no alarm.
@@ -127,8 +116,7 @@ impl FailedFlow {
 
     /// Whether a share of its attempts has failed for long enough to be a problem.
     pub fn lasts(&self) -> bool {
-        self.attempts
-            .map_or_else(|| legacy::lasts(self), |attempts| attempts.lasts)
+        self.attempts.is_some_and(|attempts| attempts.lasts)
     }
 }
 

@@ -272,7 +272,7 @@ mod tests {
     fn faults(
         conditions: &[(Trouble, &str, &str)],
         down: &[&str],
-        not_ready: &[&str],
+        not_ready: &[(NotReady, &str)],
     ) -> Vec<String> {
         let faults = health(conditions, down, not_ready).into_iter();
         faults.map(|fault| fault.detail).collect()
@@ -283,7 +283,7 @@ mod tests {
     fn health(
         conditions: &[(Trouble, &str, &str)],
         down: &[&str],
-        not_ready: &[&str],
+        not_ready: &[(NotReady, &str)],
     ) -> Vec<Fault> {
         let peers = down.iter().map(|ip| {
             let address = std::net::SocketAddr::new(ip.parse().unwrap(), 6784);
@@ -305,7 +305,7 @@ mod tests {
             })
         });
         let status = serde_json::json!({
-            "version": "0.2.0",
+            "version": "0.4.0",
             "node": {
                 "name": "a", "id": "0101010101010101", "started_unix": 900, "socket": "",
                 "state_dir": ""
@@ -317,13 +317,13 @@ mod tests {
             "ipam": {"range": "10.32.0.0/12", "ready": true, "used": 0, "free": 1},
             "peers": peers.collect::<Vec<_>>(),
             "conditions": conditions.collect::<Vec<_>>(),
-            "not_ready": not_ready,
         });
         let mut status: Status = serde_json::from_value(status).unwrap();
+        let owned = |(cause, text): &(NotReady, &str)| (cause.clone(), (*text).to_owned());
+        (status.not_ready_causes, status.not_ready) = not_ready.iter().map(owned).unzip();
         let faults = status.faults(2000);
 
-        // With causes, the wording decides nothing.
-        status.not_ready_causes = status.unready().map(|(cause, _)| cause).collect();
+        // The wording decides nothing.
         status.not_ready.fill("reworded".to_owned());
         let verdict = |fault: &Fault| (fault.health, fault.subject.clone());
         let reworded = status.faults(2000);
@@ -366,10 +366,20 @@ mod tests {
     fn a_condition_that_stops_pods_is_bad() {
         let text = "nodes were started with different --range";
         let because = format!("no address can be allocated: {text}");
+        let condition = Trouble::IpamRange.name().to_owned();
+        let no_address = NotReady::NoAddress {
+            condition: Some(condition.clone()),
+        };
         for (not_ready, expected) in [
             (&[][..], (Health::Attention, "ipam range")),
-            (&[text], (Health::Attention, "ipam range")),
-            (&[&because], (Health::Bad, "no address can be allocated")),
+            (
+                &[(NotReady::Condition { condition }, text)],
+                (Health::Attention, "ipam range"),
+            ),
+            (
+                &[(no_address, &because[..])],
+                (Health::Bad, "no address can be allocated"),
+            ),
         ] {
             let faults = health(&[(Trouble::IpamRange, "", text)], &[], not_ready);
             let found: Vec<_> = faults
@@ -424,10 +434,17 @@ mod tests {
         // All others refuse this node, which explains everything else.
         let refused = "all other nodes refuse this one";
         let all = [(Trouble::PasswordRefused, "", refused), two[0], two[1]];
+        let condition = Some(Trouble::PasswordRefused.name().to_owned());
         let not_ready = [
-            "no address can be allocated: all other nodes refuse this one",
-            "no link to another node works: 192.0.2.1: the password differs",
-            "the data path is not running",
+            (
+                NotReady::NoAddress { condition },
+                "no address can be allocated: all other nodes refuse this one",
+            ),
+            (
+                NotReady::NoLink,
+                "no link to another node works: 192.0.2.1: the password differs",
+            ),
+            (NotReady::Other, "the data path is not running"),
         ];
         let faults = faults(&all, &ips, &not_ready);
         assert_eq!(faults, [refused, "the data path is not running"]);

@@ -46,7 +46,6 @@ mod error;
 mod failures;
 mod health;
 mod http;
-mod legacy;
 mod lookup;
 mod members;
 mod migration;

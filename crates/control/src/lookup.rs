@@ -20,9 +20,6 @@ pub struct LookupRequest {
     pub name: String,
     /// Who asks.
     pub asker: Asker,
-    /// Ignored. Earlier releases read the age of the query here.
-    #[serde(default)]
-    pub age_ms: u16,
 }
 
 /// Where a DNS query comes from.

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{EndKind, Span, legacy};
+use crate::{EndKind, Span};
 
 /// Without Kubernetes, labels with this prefix name ports of a pod: `weft/port.http: 80`, or
 /// `udp/53`.
@@ -37,7 +37,7 @@ pub struct PolicyAnswer {
     /// Rules that would allow it, if it is not allowed.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub remedies: Vec<String>,
-    /// The same in parts. Read it with [`Self::rules`].
+    /// The same in parts.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub rules: Vec<AllowingRule>,
     /// Why policies are not enforced now, if they are not.
@@ -46,20 +46,6 @@ pub struct PolicyAnswer {
     /// The answer for the other family, if both ends have two and the verdict differs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub other_family: Option<Box<Self>>,
-}
-
-impl PolicyAnswer {
-    /// Rules that would allow the connection.
-    pub fn rules(&self) -> Vec<AllowingRule> {
-        match self.rules.is_empty() {
-            true => self
-                .remedies
-                .iter()
-                .map(|text| legacy::rule(text))
-                .collect(),
-            false => self.rules.clone(),
-        }
-    }
 }
 
 /// A rule that would allow a connection.
@@ -88,7 +74,7 @@ pub struct PolicyEnd {
     /// The pod or node; `None` for others.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
-    /// The node's name, if it is one. Read it with [`Self::node`].
+    /// The node's name, if it is one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
     /// The DNS name of a server outside the cluster.
@@ -101,8 +87,8 @@ pub struct PolicyEnd {
 impl PolicyEnd {
     /// The name as flows have it, and what has this name.
     pub fn name_and_kind(&self) -> (String, EndKind) {
-        match (self.node(), &self.name) {
-            (Some(node), _) => (node.to_owned(), EndKind::Node),
+        match (&self.node, &self.name) {
+            (Some(node), _) => (node.clone(), EndKind::Node),
             (None, Some(pod)) => (pod.clone(), EndKind::Pod),
             (None, None) => {
                 let name = self
@@ -112,13 +98,6 @@ impl PolicyEnd {
                 (name, EndKind::Outside)
             }
         }
-    }
-
-    /// The node's name, if this end is a node.
-    pub fn node(&self) -> Option<&str> {
-        self.node
-            .as_deref()
-            .or_else(|| legacy::node(self.name.as_deref()?))
     }
 }
 

@@ -9,7 +9,7 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use wire::{Encapsulation, Mac, NextHop, PeerId, PeerName};
 
-use crate::{DenialCount, TargetStatus, TrackedConnections, legacy};
+use crate::{DenialCount, TargetStatus, TrackedConnections};
 
 /// Container ID for the bridge's own address. Real container IDs have no colon.
 pub const BRIDGE_HOLDER: &str = "weft:bridge";
@@ -83,11 +83,8 @@ pub struct Status {
 impl Status {
     /// Why the node is not ready: each cause with its text.
     pub fn unready(&self) -> impl Iterator<Item = (NotReady, &str)> {
-        self.not_ready.iter().enumerate().map(|(index, text)| {
-            let cause = self.not_ready_causes.get(index).cloned();
-            let old = || legacy::not_ready(text, &self.conditions);
-            (cause.unwrap_or_else(old), text.as_str())
-        })
+        let causes = self.not_ready_causes.iter().cloned();
+        causes.zip(self.not_ready.iter().map(String::as_str))
     }
 }
 
@@ -294,9 +291,6 @@ pub struct PeerStatus {
     /// Its software version.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<String>,
-    /// Whether it enforces the removal of nodes. Releases before 0.4.0 do not.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub can_remove: bool,
     /// Whether frames are sent to it.
     pub state: PeerState,
     /// Why it is not up, or does not use the best path.
@@ -477,8 +471,7 @@ pub struct PathStatus {
 impl PathStatus {
     /// Whether its probes leave and get no answer.
     pub fn is_unanswered(&self) -> bool {
-        let old = || self.reason.as_deref().map(legacy::path_cause);
-        self.cause.or_else(old) == Some(PathCause::NoReply)
+        self.cause == Some(PathCause::NoReply)
     }
 }
 
@@ -523,7 +516,7 @@ pub struct IpamStatus {
     /// The node's first block, such as 10.45.3.0/24. Only this node uses it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub block: Option<String>,
-    /// All blocks of the node, oldest first. Empty before version 0.2.
+    /// All blocks of the node, oldest first.
     #[serde(default)]
     pub blocks: Vec<String>,
     /// The addresses that Docker gives to its containers. Only those in use count as used.
@@ -542,7 +535,7 @@ pub struct IpamStatus {
     /// All nodes with a part of the range.
     #[serde(default)]
     pub peers: Vec<IpamPeer>,
-    /// Always empty. Before version 0.2, the nodes that had started the range.
+    /// Always empty.
     #[serde(default)]
     pub seeds: Vec<PeerName>,
     /// Number of addresses that this node took over and that other nodes have not confirmed yet.

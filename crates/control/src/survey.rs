@@ -13,7 +13,7 @@ use wire::{Encapsulation, NextHop, PeerName};
 use crate::timing::CONNECT_TIMEOUT_SECS;
 use crate::{
     ApiError, DeniedConnection, FailedFlow, FailingServer, Failure, Fault, OtherClient, PathStatus,
-    PeerState, Span, SteadyLoss, legacy,
+    PeerState, Span, SteadyLoss,
 };
 
 /// Asks all nodes for a report.
@@ -175,7 +175,7 @@ impl Survey {
 pub struct MissingNode {
     /// Its name.
     pub name: String,
-    /// Why: it is unreachable, runs an older version, or does not answer.
+    /// Why: it is unreachable, or does not answer.
     pub reason: String,
 }
 
@@ -487,7 +487,7 @@ pub enum FlowVerdict {
     Unanswered {
         /// Seconds for which that has lasted.
         for_secs: u64,
-        /// What happens instead. It is no verdict of its own, because earlier releases would
+        /// What happens instead. It is no verdict of its own, because 0.4.0 would
         /// refuse the report.
         #[serde(default)]
         failure: Failure,
@@ -507,10 +507,10 @@ pub enum FlowVerdict {
 impl FlowVerdict {
     /// The kind and name of the policies that deny the connections.
     pub fn policy(&self) -> Option<&str> {
-        let Self::Denied { reason, policy, .. } = self else {
+        let Self::Denied { policy, .. } = self else {
             return None;
         };
-        policy.as_deref().or_else(|| legacy::denying_policy(reason))
+        policy.as_deref()
     }
 }
 

@@ -4,9 +4,6 @@
 //! to, and initially on a queue of its choice. Flows with little traffic get the [`EXPRESS`] queue,
 //! so that they do not wait behind streams. A move can reorder a flow once, so a flow that has left
 //! that queue returns only after half a minute with little traffic.
-//!
-//! weft 0.2.0 does not mark express traffic by its source port. So unencrypted traffic with such a
-//! node can wait behind streams.
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;

@@ -227,7 +227,7 @@ pub fn observe(netlink: &mut Netlink, spec: &BridgeSpec) -> Result<Observed, Net
         None => None,
     };
     let other = bridge.as_ref().filter(|link| {
-        let mark = mark_of(link);
+        let mark = link.alias.as_deref();
         mark.is_some_and(|mark| mark.starts_with(MARK) && mark != spec.mark())
     });
     let other_router = match other {
@@ -410,7 +410,7 @@ pub fn teardown_plan(observed: &Observed, spec: &BridgeSpec) -> Plan {
     let link = || spec.name.clone();
     let steps = match &observed.bridge {
         Some(bridge) if bridge.kind == Some(LinkKind::Bridge) => {
-            if mark_of(bridge) == Some(&spec.mark()) {
+            if bridge.alias == Some(spec.mark()) {
                 vec![Step::DeleteLink { link: link() }]
             } else if spec.adopt {
                 let ours = observed
@@ -477,11 +477,6 @@ enum Ownership {
 /// Prefix of the alias.
 const MARK: &str = "weft:";
 
-/// The mark in a bridge's alias. Earlier versions of weft added more text after it.
-fn mark_of(bridge: &Link) -> Option<&str> {
-    bridge.alias.as_deref()?.split(' ').next()
-}
-
 fn ownership(observed: &Observed, spec: &BridgeSpec) -> Result<Ownership, PlanError> {
     let Some(bridge) = &observed.bridge else {
         return Ok(Ownership::Ours);
@@ -493,7 +488,7 @@ fn ownership(observed: &Observed, spec: &BridgeSpec) -> Result<Ownership, PlanEr
             kind: describe(bridge),
         });
     }
-    match mark_of(bridge) {
+    match bridge.alias.as_deref() {
         Some(mark) if mark == spec.mark() => Ok(Ownership::Ours),
         // That of this machine before it got another name.
         Some(mark) if mark.starts_with(MARK) && !observed.other_router => Ok(Ownership::Ours),

@@ -45,7 +45,7 @@ const BROADCAST_PEER_RATIO: usize = 16;
 const MAX_UNASKED_LEN: usize = 512;
 /// Bytes of SHA-256 in a version. Users choose the labels, so collisions must be hard to find.
 const VERSION_LEN: usize = 16;
-/// First and longest pause before a peer is asked again. Older releases never answer.
+/// First and longest pause before a peer is asked again.
 const AGAIN: [Duration; 2] = [Duration::from_secs(2), Duration::from_secs(60)];
 /// Shortest interval between two answers to a peer.
 const ANSWER: Duration = Duration::from_millis(200);
@@ -221,7 +221,7 @@ struct Message {
     #[prost(message, repeated, tag = "6")]
     new: Vec<Numbered>,
     /// The version of the owner's records, if `since` is the last change. In a question, that of
-    /// the sender's copy. 0.3.0 sends none.
+    /// the sender's copy.
     #[prost(bytes = "vec", tag = "7")]
     version: Vec<u8>,
     /// In a question, the sender's own run.
@@ -311,12 +311,7 @@ impl Announcements {
     pub(crate) fn connected(&mut self, id: PeerId, now: Duration) {
         self.is_unsettled = true;
         if let Some(since) = self.resend.take().filter(|since| *since < self.last) {
-            let since = since.max(self.unsent);
-            if since < self.last {
-                self.send(None, since);
-            }
-            // Earlier releases keep what has ended since then, unless a message begins after it.
-            self.send(None, self.last);
+            self.send(None, since.max(self.unsent));
         }
         // A new peer usually announces its records unasked. A longer pause means a lost question.
         let may_be_outdated = |peer: &Peer| peer.is_current || peer.pause > AGAIN[0];

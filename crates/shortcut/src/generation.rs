@@ -12,7 +12,7 @@ use crate::layout::{Control, Settings};
 use crate::{Error, Mode, Opaque, TICK, now};
 
 /// How long a [`Permit`] outlasts its renewal's due time. Without a router, nobody would notice a
-/// new rule, and an earlier release cannot remove the program.
+/// new rule.
 const LEASE: Duration = TICK.saturating_mul(4);
 
 /// The program repeats only what it has recorded in the current generation.

@@ -75,8 +75,6 @@ troubles! {
         "health checks from this node's pods to machines outside the overlay fail";
     EgressStopped, "egress_stopped", "pods of a Namespace cannot reach the outside",
         "a Namespace's annotation `weft/egress` is invalid, or none of its gateways works. Run `weft status egress`";
-    EgressIgnored, "egress_ignored", "",
-        "pods on nodes with weft 0.3 ignore `weft/egress`, and leave under their node's address. Update those nodes";
     EgressRoutes, "egress_routes", "pods cannot reach their gateways or other nodes",
         "the kernel refuses the routes or routing rules of `weft/egress` or `--pods-to-nodes`";
     NodeCutOff, "node_cut_off", "pods of another node cannot be reached",

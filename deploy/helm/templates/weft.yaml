@@ -6,7 +6,7 @@
 {{- include "weft.setNamespace" (list $ $object) }}
 {{- if eq $object.kind "ConfigMap" }}
   {{- $live := dig "data" "WEFT_RANGE" "" (lookup "v1" "ConfigMap" (include "weft.namespace" $) (print (include "weft.name" $) "-settings")) }}
-  {{- /* The chart of 0.2 has set this one by itself. The routers keep it. */}}
+  {{- /* The routers keep this one without a setting. */}}
   {{- $default := ternary "10.32.0.0/12" "" (eq (include "weft.name" $) "weft") }}
   {{- if and $live (ne $live $default) (not ($.Values.settings | default dict).WEFT_RANGE) }}
     {{- fail (printf "the cluster has the range %s, and these values have none: add --reuse-values, or set settings.WEFT_RANGE" $live) }}

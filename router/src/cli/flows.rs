@@ -488,7 +488,7 @@ mod tests {
         };
         let unanswered = FlowVerdict::Unanswered {
             for_secs: 12,
-            failure: control::Failure::Filtered,
+            failure: control::Failure::Unanswered,
         };
         let forwarded = || FlowVerdict::Forwarded;
         let survey = Survey {

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::ensure;
-use control::{PeerKind, PeerStatus, Status, first_few};
+use control::{PeerKind, PeerStatus, Status};
 use tokio::runtime::Builder;
 use wire::PeerName;
 
@@ -16,9 +16,6 @@ use crate::inventory::Nodes;
 use crate::kube::Cluster;
 use crate::kube::removals::Removals;
 use crate::shared::random;
-
-/// Most routers that a message names as too old.
-const MAX_NAMED: usize = 10;
 
 /// Flags of `weft plan-removal`.
 #[derive(Debug, clap::Args)]
@@ -68,12 +65,6 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
              learn of removals, so set --allow-identity there"
         ));
     }
-    let drained = status.drained.iter();
-    for name in drained.filter(|name| !next.removed.contains(*name)) {
-        print_error(format_args!(
-            "{name} is drained and off, so its release is unknown: before 0.4.0, it enforces no removal"
-        ));
-    }
     println!("{}", next.patch());
     Ok(())
 }
@@ -112,27 +103,20 @@ fn plan(
     for peer in members(status) {
         if let (PeerKind::Peer, Some(id), false) = (peer.kind, peer.id, is_removed(&peer.name)) {
             let same_name = named.entry(&peer.name).or_default();
-            same_name.push((id, peer.can_remove));
+            same_name.push(id);
         }
     }
-    let mut too_old = Vec::new();
     for (name, peers) in named {
         // One of two peers with the same name may be the removed node. A Node publishes its own.
-        let [(id, can_remove)] = peers[..] else {
+        let [id] = peers[..] else {
             continue;
         };
         if nodes.contains_key(name) {
             next.nodes.insert(name.clone(), id);
-            too_old.extend((!can_remove).then_some(name));
         } else if !gone.contains(name.as_str()) {
             next.hosts.insert(name.clone(), id);
         }
     }
-    ensure!(
-        too_old.is_empty(),
-        "the routers of {} are too old to enforce a removal: update them first, or remove them too",
-        first_few(too_old, MAX_NAMED)
-    );
     next.nodes
         .insert(status.node.name.to_string(), status.node.id);
     for members in [&mut next.nodes, &mut next.hosts] {
@@ -190,9 +174,9 @@ mod tests {
             self.nodes.insert(name, node);
         }
 
-        fn connect(&mut self, name: &str, id: PeerId, can_remove: bool) {
+        fn connect(&mut self, name: &str, id: PeerId) {
             let mut peer = self.peer.clone();
-            (peer.name, peer.id, peer.can_remove) = (name.to_owned(), Some(id), can_remove);
+            (peer.name, peer.id) = (name.to_owned(), Some(id));
             self.status.peers.push(peer);
         }
 
@@ -235,7 +219,7 @@ mod tests {
                             true => model.publish(&name, id),
                             false => model.set(&format!("host.{name}"), &id.to_string()),
                         }
-                        model.connect(&name, id, is_node);
+                        model.connect(&name, id);
                         if !removed.contains(&name) {
                             members.insert(name, id);
                         }
@@ -272,10 +256,10 @@ mod tests {
         let [a, b, other] = [2, 3, 4].map(|key| PeerId([key; 8]));
         for (name, id) in [("a", a), ("b", b)] {
             model.publish(name, other);
-            model.connect(name, id, true);
+            model.connect(name, id);
         }
         model.publish("off", other);
-        model.connect("b", other, true);
+        model.connect("b", other);
         model.set("revision", "1");
         model.remove("stolen").unwrap();
         assert_eq!(model.admitted(), [model.status.node.id, a].into());
@@ -285,13 +269,8 @@ mod tests {
     }
 
     #[test]
-    fn removal_needs_a_password_and_routers_that_enforce_it() {
+    fn removal_needs_a_password() {
         let mut model = Model::new();
-        model.publish("old", PeerId([2; 8]));
-        model.connect("old", PeerId([2; 8]), false);
-        let error = model.remove("a").unwrap_err().to_string();
-        assert!(error.contains("routers of old are too old"), "{error}");
-        model.remove("old").unwrap();
         model.status.overlay.password_required = false;
         let error = model.remove("a").unwrap_err().to_string();
         assert!(error.contains("without a password"), "{error}");

@@ -17,13 +17,7 @@ pub(super) fn find(client: &Client, text: &str, command: &str) -> Result<Vec<Pod
     if let Some(pod) = select(status.pods.clone(), text)? {
         return Ok(pod);
     }
-    let named = client.named(text).map(|named| named.pods);
-    // An earlier release only lists the pods.
-    let named = named.unwrap_or_else(|_| {
-        let mut pods = client.cluster().map(|all| all.pods).unwrap_or_default();
-        pods.retain(|pod| is_named(text, &pod.name, &pod.addresses));
-        pods
-    });
+    let named = client.named(text).map_err(|error| error.to_string())?.pods;
     let is_here = |pod: &&PodView| pod.node == status.node.name.as_str();
     let Some(pod) = named.iter().find(is_here) else {
         return Err(elsewhere(&named, text, command));

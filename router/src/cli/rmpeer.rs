@@ -71,7 +71,7 @@ pub(super) fn run(args: &Args) -> ExitCode {
         }
         print_unheard(name, removed);
     }
-    // The last release has no such request, and Kubernetes no admin.
+    // Kubernetes has no admin.
     let admin = client.members().ok().and_then(|members| members.admin);
     if let Some(admin) = admin.filter(|_| !removals.is_empty()) {
         let flag = args.router.implied_network().flag();

@@ -79,7 +79,6 @@ impl fmt::Display for Page<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let report = self.0;
         let (six, four): (Vec<_>, Vec<_>) = report.results.iter().cloned().partition(|r| r.ipv6);
-        // Earlier releases do not name the family.
         let mut addresses = report.nodes.iter().filter_map(|node| node.address);
         if six.is_empty() || !addresses.any(|address| address.is_ipv4()) {
             Section(report).fmt(f)?;

@@ -84,7 +84,7 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
                     router_pid(&client)?
                 );
             }
-            // The last release has no such request.
+            // Only the closing advice needs them.
             let members = client.members().unwrap_or_default();
             if !status.node.left {
                 leave(&client, args.force)?;

@@ -31,8 +31,7 @@ pub const NODE_CHECK: &[u8] = b"weft";
 /// UDP port at which hosts answer "port unreachable". traceroute(8) uses it for the same reason.
 pub const CLOSED_PORT: u16 = 33_434;
 
-/// Begins the answer to [`TestCheck::Dns`], before the source address that has arrived. weft 0.3
-/// returns the data unchanged, and compares only the length.
+/// Begins the answer to [`TestCheck::Dns`], before the source address that has arrived.
 const SOURCE_TAG: &[u8] = b"source";
 
 /// The data of the answer, if this is a packet of [`TestCheck::Dns`].

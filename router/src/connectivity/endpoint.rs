@@ -291,7 +291,7 @@ impl Endpoint {
     pub fn take_results(&mut self) -> Option<Vec<TestResult>> {
         let outcomes = self.test.outcomes.take()?.into_iter();
         let all = outcomes.map(|outcome| outcome.result);
-        // weft 0.3 would fail the test for a result that it does not know.
+        // The checks of nodes are reported as part of their host's result.
         let (nodes, mut results): (Vec<_>, Vec<_>) =
             all.partition(|one| one.check == TestCheck::Node);
         for host in results

@@ -168,7 +168,7 @@ async fn decide(
 ) {
     let started = Instant::now();
     let (me, name) = (handles.id, handles.settings.name.clone());
-    let mut tester = Tester::new(me, name, env!("CARGO_PKG_VERSION"));
+    let mut tester = Tester::new(me, name);
     let ticker = handles
         .loops
         .register_slow("the task of weft test", SLOW_COMMIT);

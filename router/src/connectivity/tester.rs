@@ -95,7 +95,6 @@ pub enum Output {
 pub struct Tester {
     me: PeerId,
     name: PeerName,
-    version: &'static str,
     lead: Option<Lead>,
     part: Option<Part>,
     outputs: VecDeque<Output>,
@@ -133,12 +132,11 @@ struct Part {
 }
 
 impl Tester {
-    /// The state of the node `me`, which runs this version.
-    pub const fn new(me: PeerId, name: PeerName, version: &'static str) -> Self {
+    /// The state of the node `me`.
+    pub const fn new(me: PeerId, name: PeerName) -> Self {
         Self {
             me,
             name,
-            version,
             lead: None,
             part: None,
             outputs: VecDeque::new(),
@@ -345,11 +343,7 @@ impl Tester {
         let late = now >= lead.until;
         if !lead.checking && (late || !lead.nodes.values().any(Participant::is_attaching)) {
             for node in lead.nodes.values_mut().filter(|node| node.is_attaching()) {
-                node.problem = Some(no_answer(
-                    &node.candidate,
-                    self.version,
-                    lead.until - lead.began,
-                ));
+                node.problem = Some(no_answer(lead.until - lead.began));
             }
             lead.checking = true;
             lead.until = lead.began + TestRequest::TIME_LIMIT;
@@ -458,19 +452,11 @@ impl Participant {
 }
 
 /// Why a reachable node does not answer.
-fn no_answer(candidate: &Candidate, own: &str, waited: Duration) -> String {
+fn no_answer(waited: Duration) -> String {
     let secs = waited.as_secs();
-    match candidate.version.as_deref() {
-        _ if secs > GATHERING.as_secs() => {
-            format!("did not answer within {secs}s, on a slow or lossy network")
-        }
-        Some(version) if version != own => {
-            format!("runs weft {version}, which does not support this test: update it")
-        }
-        _ => format!(
-            "did not answer within {secs}s: its version of weft is too old for this test, \
-            or its router hangs"
-        ),
+    match secs > GATHERING.as_secs() {
+        true => format!("did not answer within {secs}s, on a slow or lossy network"),
+        false => format!("did not answer within {secs}s: its router may hang"),
     }
 }
 

@@ -122,7 +122,7 @@ pub(super) async fn shut_down(router: &Router) {
         Ok(Err(error)) => tracing::error!(%error, "shutdown failed"),
         Err(_) => tracing::error!("stopping the data path timed out"),
     }
-    // Nobody reads their log now, and an earlier release would never delete them.
+    // Nobody reads their log now.
     let bridge = router.base.settings.bridge.clone();
     let withdraw = move || Nft::open()?.apply(&TableKind::Refusals.deletion(&bridge));
     let withdrawn = async { anyhow::Ok(timeout(STEP, spawn_blocking(withdraw)).await???) };

@@ -125,7 +125,6 @@ pub(super) fn relay(socket: UnixStream) -> anyhow::Result<Relayed> {
     let mut socket = BufReader::new(socket);
     let read = move || {
         let mut number = [0];
-        // The socket ends early after a reload of 0.3.0, which uses only real signals.
         while socket.read_exact(&mut number).is_ok() {
             match Signal::try_from(i32::from(number[0])) {
                 Ok(SIGKILL) => std::process::exit(CRASHED.into()),

@@ -167,7 +167,6 @@ impl Service {
             let request = LookupRequest {
                 name: name(other),
                 asker,
-                age_ms: 0,
             };
             let is_asked = !self.silent.lock().contains_key(other.as_str());
             match is_asked.then(|| control::Client::new(other.socket(), DEADLINE).look_up(&request))

@@ -20,8 +20,6 @@ pub(super) struct Demand {
     pub(super) groups: Vec<Group>,
     /// The addresses of all nodes, if this one has or serves such pods.
     pub(super) nodes: Arc<BTreeSet<IpAddr>>,
-    /// The nodes that have such pods, and whose release ignores the annotations.
-    pub(super) outdated: BTreeSet<PeerName>,
 }
 
 /// The pods of a Namespace, in one family.
@@ -89,16 +87,11 @@ impl Demand {
                 groups.push(group);
             }
         }
-        let outdated = peers.filter(|peer| {
-            let mut pods = peer.pods.iter();
-            peer.egress.is_none() && pods.any(|pod| bindings.contains_key(&pod.namespace))
-        });
         let nodes = (serves || !local.is_empty()).then(|| inventory.nodes());
         let nodes = nodes.into_iter().flatten().flat_map(|node| node.addresses);
         Self {
             groups,
             nodes: Arc::new(nodes.collect()),
-            outdated: outdated.map(|peer| peer.name.clone()).collect(),
         }
     }
 }

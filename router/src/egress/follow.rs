@@ -5,7 +5,6 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use control::first_few;
 use hostnet::Netlink;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
@@ -26,8 +25,6 @@ const LINK_INTERVAL: Duration = Duration::from_millis(250);
 /// Shortest interval between looks at all links, and at this machine's addresses and routes.
 const SURVEY_INTERVAL: Duration = Duration::from_secs(1);
 const IDLE_INTERVAL: Duration = Duration::from_secs(5);
-/// Most nodes that a condition names.
-const NAMED: usize = 5;
 
 /// Starts the task, and waits for its first run.
 pub(crate) async fn follow(
@@ -234,20 +231,9 @@ fn peers<'a>(groups: impl Iterator<Item = &'a Group>) -> BTreeSet<PeerId> {
 }
 
 fn findings(state: &State) -> Vec<Finding> {
-    let outdated = &state.demand.outdated;
-    let ignored = (!outdated.is_empty()).then(|| {
-        format!(
-            "pods on {} ignore their Namespace's weft/egress, and leave under their node's \
-             address: update weft there",
-            first_few(outdated, NAMED)
-        )
-    });
     let refused = state.route_error.as_ref();
     let refused = refused.map(|error| format!("{error}. The router tries again"));
-    let mut findings = found([
-        (Trouble::EgressIgnored, ignored),
-        (Trouble::EgressRoutes, refused),
-    ]);
+    let mut findings = found([(Trouble::EgressRoutes, refused)]);
     findings.extend(state.faults.iter().map(|(namespace, why)| Finding {
         kind: Trouble::EgressStopped,
         subject: namespace.clone(),

@@ -147,15 +147,14 @@ fn standby_serves_other_nodes_while_its_own_pods_take_the_first_gateway() {
 }
 
 #[test]
-fn annotation_alone_claims_no_address_and_old_nodes_are_named() {
+fn annotation_alone_claims_no_address() {
     let mut inventory = node(1, &[egress_address(1)], &[]);
-    let old = [
+    let other = [
         r#"{"node":{"addresses":["192.0.2.102"],"overlay_addresses":["10.32.2.1"]}}"#,
         r#"{"pod":{"namespace":"pay","name":"a","addresses":["10.32.2.2"]}}"#,
     ];
-    announce(&mut inventory, 2, "old", old.map(Vec::from).into());
+    announce(&mut inventory, 2, "other", other.map(Vec::from).into());
     let demand = Demand::new(&inventory, &bindings(&[1, 2]));
-    assert_eq!(demand.outdated, ["old".parse().unwrap()].into());
     let plan = Chooser::default().plan(&demand.groups, SECOND);
     assert_eq!(plan.steered[0].exit, Exit::Closed);
     assert!(plan.faults["pay"].contains("--egress-addresses"));

@@ -102,7 +102,7 @@ async fn try_release_ended(
     match before.map_err(|_| durable::hangs())?? {
         Some(before) if before == boot.as_bytes() => return Ok(()),
         Some(_) => {}
-        // An earlier release ran before, perhaps in this boot.
+        // A router may have run before, perhaps in this boot.
         None => {
             state.store(StateFile::Boot, boot.into());
             return Ok(());

@@ -30,9 +30,6 @@ pub struct Attachments {
 pub struct Entry {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     network: Option<String>,
-    /// Part of format 1 of the state directory. Only the router after a rollback reads it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    netns: Option<String>,
     /// The Kubernetes pod, if there is one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pod: Option<PodRef>,
@@ -241,7 +238,6 @@ impl Attachments {
         };
         let entry = Entry {
             network: request.network.clone(),
-            netns: request.netns.clone(),
             pod: request.pod.clone(),
             labels: request.labels.clone(),
             mac: request.mac,

@@ -154,7 +154,7 @@ impl Endpoints {
 
     async fn replace_docker(&self, entries: BTreeMap<AttachmentRef, Entry>) -> Option<String> {
         let waiting = self.record_docker(entries.clone()).await;
-        // Also without a change: an earlier release may have failed.
+        // Also without a change: an earlier attempt may have failed.
         if let Err(error) = self.release_docker(&entries).await {
             tracing::debug!(%error, "cannot release the fixed addresses of ended containers");
         }

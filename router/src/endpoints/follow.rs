@@ -54,10 +54,12 @@ pub(crate) async fn after_rules(
         endpoints: Arc::clone(endpoints),
         last: Shared::default(),
     });
-    tasks.keep(GatewayUpkeep {
-        endpoints: Arc::clone(endpoints),
-        failure: None,
-    });
+    if endpoints.gateway.is_needed {
+        tasks.keep(GatewayUpkeep {
+            endpoints: Arc::clone(endpoints),
+            failure: None,
+        });
+    }
     tasks.keep(Announcer::new(Arc::clone(endpoints)));
     tasks.keep(NodeRoutes::new(&endpoints.settings, &endpoints.inventory));
     tasks.keep(BlockNames {

@@ -21,7 +21,7 @@ use super::{Attachments, Endpoints, key, left};
 use crate::driver::forwarder::Forwarder;
 use crate::driver::{NodeHandle, reports};
 use crate::host::Host;
-use crate::reconcile::{Findings, RARELY, Reconciler, Source};
+use crate::reconcile::{Findings, Reconciler, Source};
 use crate::rules::IpFamily;
 use crate::settings::Settings;
 use crate::shared::Shared;
@@ -38,7 +38,7 @@ const PAUSE: Duration = Duration::from_secs(1);
 pub struct Gateway {
     bridge: String,
     ranges: Ranges,
-    is_needed: bool,
+    pub(super) is_needed: bool,
     /// Whether the address moves into a block. Docker's containers would be connected again for it.
     follows_blocks: bool,
     mac: Mac,
@@ -225,7 +225,6 @@ impl Reconciler for GatewayUpkeep {
 
     fn interval(&self) -> Duration {
         match self.failure {
-            None if !self.endpoints.gateway.is_needed => RARELY,
             None => RENEW_INTERVAL,
             Some(ErrorCode::Deadline) => Self::PAUSE,
             Some(_) => PAUSE,
@@ -235,8 +234,6 @@ impl Reconciler for GatewayUpkeep {
     async fn run(&mut self) -> Findings {
         let (gateway, attachments) = (&self.endpoints.gateway, &self.endpoints.attachments);
         let kept = match gateway.ensure(ATTEMPT).await {
-            // weft 0.2 has allocated one.
-            Ok(_) if !gateway.is_needed => gateway.node.release(gateway.key()?).await.map(drop),
             Ok(_) => gateway.renew(attachments, ATTEMPT).await,
             Err(error) => Err(error),
         };

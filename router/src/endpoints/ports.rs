@@ -99,8 +99,8 @@ impl Endpoints {
     }
 }
 
-/// Publishes each `hostPort` that no `ADD` has brought: the pod has started with weft 0.3 or with
-/// `portmap`, or its record was lost.
+/// Publishes each `hostPort` that no `ADD` has brought: the pod has started with `portmap`,
+/// or its record was lost.
 #[derive(Debug)]
 pub(super) struct MissedPorts(pub(super) Arc<Endpoints>);
 

@@ -178,14 +178,6 @@ fn blocks_are_stored_in_alternative_names() {
             let names: Vec<_> = numbers.iter().map(name).collect();
             assert_eq!(bridge.alt_names, names);
         }
-        // As written by an intermediate version.
-        let bridge = netlink.link("br").unwrap().unwrap();
-        netlink
-            .set_alias(bridge.index, "weft:host-1 block=10.45.3.0/24 number=2")
-            .unwrap();
-        open().raise_bridge(1450, Vec::new()).unwrap();
-        let bridge = netlink.link("br").unwrap().unwrap();
-        assert_eq!(bridge.alias.as_deref(), Some("weft:host-1"));
     });
 }
 

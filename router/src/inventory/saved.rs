@@ -1,6 +1,6 @@
 //! The state that survives a restart: a JSON file, and a journal with a line for each later change.
 //!
-//! The lines name their file, so a journal counts for no other file. weft 0.2 reads only the file.
+//! The lines name their file, so a journal counts for no other file.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;

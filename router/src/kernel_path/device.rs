@@ -17,7 +17,7 @@ use wire::{Mac, PeerId};
 
 use super::fdb::{Indices, Plan};
 use crate::host::PROTOCOL;
-use crate::host::devices::{existing, is_device};
+use crate::host::devices::is_device;
 use crate::host::route_copies::{RouteCopies, Traffic};
 use crate::rules::installed_tables::lacks_bridge_tables;
 use crate::rules::stamp::inherit_stamp;
@@ -109,15 +109,6 @@ impl Devices {
             routes: RouteCopies::new(&settings.bridge, Traffic::Vxlan { port, listen }),
             wanted,
         })
-    }
-
-    /// Whether there is a device that is no port of the bridge. Earlier releases route over it.
-    ///
-    /// # Errors
-    /// The kernel does not answer.
-    pub fn has_routed_device(&mut self) -> anyhow::Result<bool> {
-        let links = existing(&mut self.netlink, &self.bridge)?;
-        Ok(links.iter().any(|link| link.up && link.master.is_none()))
     }
 
     /// Sets the MTU for the next repair, and lets packets of that size pass to these peers.
@@ -294,10 +285,6 @@ fn answer_probes(netlink: &mut Netlink, device: &Link, is_up: bool) -> anyhow::R
         netlink.set_ipv4(index, Ipv4Setting::ArpIgnore, IGNORE_NOTHING)?;
     }
     let address = IpAddr::from(ADDRESS);
-    // weft 0.2 has assigned it. The kernel deletes a device's routes with its last address.
-    if netlink.addresses(index)?.contains(&address.into()) {
-        netlink.del_address(index, address.into())?;
-    }
     if is_up {
         netlink.add_local_route(index, address, PROTOCOL)?;
     } else {

@@ -68,13 +68,9 @@ pub(crate) async fn adopt(
             ..routes.for_rules(&table)?
         };
         handles.rules.set_routes(rules).await;
-        // Routes of an earlier release have gone with its VXLAN device. Their peers must learn that.
-        let had = before
-            .networks
+        let blocks = left
             .iter()
-            .filter(|_| !before.switched.admitted.is_empty());
-        let blocks = left.iter().chain(had);
-        let blocks = blocks.filter(|net| net.prefix_len() < net.max_prefix_len());
+            .filter(|net| net.prefix_len() < net.max_prefix_len());
         kept.extend(blocks.map(|net| (*net, table.selected.contains(net))));
     }
     if !kept.is_empty() {

@@ -291,9 +291,8 @@ impl Mirror {
         plan
     }
 
-    /// The steps to the entries of these members. They count as done. `guests` may send, but
-    /// get no entries.
-    pub fn plan(&mut self, members: &Members, guests: &BTreeSet<IpAddr>) -> Plan {
+    /// The steps to the entries of these members. They count as done.
+    pub fn plan(&mut self, members: &Members) -> Plan {
         let entries = |id, vtep: &Vtep| self.entries_of(id, vtep.router);
         let answers = members
             .admitted
@@ -315,8 +314,7 @@ impl Mirror {
             // A virtual address may have moved to another peer.
             let same = peer.filter(|id| before.get(&remote).is_none_or(|old| old == *id));
             let is_used = same.is_some_and(|id| members.used.contains(id) || is_probing(*id, mac));
-            let is_stranger = peer.is_none() && !guests.contains(&remote);
-            self.counters.strangers += u64::from(is_stranger && !has_left);
+            self.counters.strangers += u64::from(peer.is_none() && !has_left);
             let delete = |at| FdbChange::Delete(FdbEntry::learned(index, mac, at));
             let is_wrong = same.is_none() || learned.has_moved;
             changes.extend(is_wrong.then(|| delete(Some(remote))));

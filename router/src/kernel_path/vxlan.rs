@@ -41,9 +41,6 @@ use crate::shared::readable::Readable;
 const MIN_FDB_RELOAD_INTERVAL: Duration = Duration::from_secs(15);
 /// Batches of notifications that wait for the task. Further ones wait in the kernel.
 const NOTIFICATIONS: usize = 8;
-/// How long routers of earlier releases may send to the device after an update. They stop when
-/// `direct` has told them.
-const UPDATE_GRACE_PERIOD: Duration = Duration::from_secs(15);
 
 /// The devices and their peers.
 pub(crate) struct KernelSwitch {
@@ -57,8 +54,6 @@ pub(crate) struct KernelSwitch {
     /// What the kernel and the data path have.
     members: Arc<Members>,
     by_source: BTreeMap<IpAddr, PeerId>,
-    /// The addresses of routers that route to the device, until [`UPDATE_GRACE_PERIOD`] is over.
-    routing: BTreeSet<IpAddr>,
     /// The MTU and the UDP port of the devices.
     mtu: u16,
     port: u16,
@@ -78,14 +73,10 @@ pub(crate) fn adopt(
     let (sender, changes) = mpsc::channel(NOTIFICATIONS);
     let allows = |address: &IpAddr| settings.allows_clear(*address, has_password);
     let (mut kept, mut mirror) = (Kept::default(), Mirror::default());
-    let mut routing = BTreeSet::new();
     let mut devices = None;
     if settings.has_kernel_path(has_password) {
         let listen = listen_address(settings);
         let devices = devices.insert(Devices::open(settings, me, listen, mtu)?);
-        if devices.has_routed_device()? {
-            routing = left.admitted.iter().copied().filter(allows).collect();
-        }
         kept = devices.keep(None);
         // An address may have moved between two peers while no router ran.
         if left.used.len() > 1 {
@@ -107,7 +98,7 @@ pub(crate) fn adopt(
     let used = admitted.keys().copied().collect();
     let members = Arc::new(Members { admitted, used });
     if let Some(devices) = &mut devices {
-        devices.apply(&mirror.plan(&members, &routing))?;
+        devices.apply(&mirror.plan(&members))?;
     }
     if !members.used.is_empty() {
         tracing::info!(peers = members.used.len(), "kernel paths adopted");
@@ -120,7 +111,6 @@ pub(crate) fn adopt(
         me,
         by_source: members.by_source(),
         members,
-        routing,
         mtu,
         port,
         prober: datapath.prober(),
@@ -155,8 +145,7 @@ impl KernelSwitch {
         let unused = &admitted.keys().copied().collect::<BTreeSet<_>>() - used;
         let mut used = self.by_source.clone();
         used.retain(|_, id| !unused.contains(id));
-        let admitted = self.by_source.keys().chain(&self.routing);
-        let admitted = admitted.copied().collect();
+        let admitted = self.by_source.keys().copied().collect();
         SwitchedPeers { admitted, used }
     }
 
@@ -248,7 +237,6 @@ pub(crate) async fn keep(
         links_mtu: 0,
     };
     loop {
-        keeper.expire_routing().await;
         while let Some(action) = keeper.controller.poll_action(started.elapsed()) {
             keeper.perform(action).await;
         }
@@ -392,15 +380,6 @@ impl Keeper {
         self.handle(Event::Host(self.host_state()));
     }
 
-    /// Stops admitting the routers of earlier releases when their time is over.
-    async fn expire_routing(&mut self) {
-        let kernel = &mut self.kernel;
-        if !kernel.routing.is_empty() && kernel.now() >= UPDATE_GRACE_PERIOD {
-            kernel.routing.clear();
-            self.handles.rules.set_switched(kernel.for_rules()).await;
-        }
-    }
-
     fn host_state(&self) -> HostState {
         let kernel = &self.kernel;
         let fault = |underlay: IpFamily| {
@@ -438,7 +417,6 @@ impl Keeper {
             kernel.members = Arc::default();
             self.former.append(&mut kernel.by_source);
             self.is_dirty = true;
-            kernel.routing.clear();
             self.handle(Event::RulesRefused);
         }
         self.keep_devices(true).await;
@@ -468,7 +446,6 @@ impl Keeper {
             return;
         };
         let has_rules = self.handles.has_rules();
-        let admitted = || kernel.by_source.keys().chain(&kernel.routing);
         // A fault admits nobody, and only another attempt shows that it is over.
         let has_fault = |underlay| kernel.kept.faults[underlay as usize].is_some();
         // IPv4 comes first, so the two ends show both families.
@@ -476,17 +453,13 @@ impl Keeper {
             kernel.by_source.keys().next(),
             kernel.by_source.keys().next_back(),
         ];
-        let is_needed = |underlay: IpFamily| {
-            ends.into_iter()
-                .flatten()
-                .chain(&kernel.routing)
-                .any(|at| underlay.has(*at))
-        };
+        let is_needed = |underlay: IpFamily| ends.into_iter().flatten().any(|at| underlay.has(*at));
         let up = IpFamily::ALL.map(|family| has_rules && (is_needed(family) || has_fault(family)));
         // It falls when the last pod with a former MTU ends.
         let mtu = self.host.blocking(|host| host.port_mtu()).await;
         let mtu = mtu.unwrap_or(kernel.mtu);
-        let peers = (with_routes || mtu != kernel.mtu).then(|| admitted().copied().collect());
+        let peers =
+            (with_routes || mtu != kernel.mtu).then(|| kernel.by_source.keys().copied().collect());
         kernel.mtu = mtu;
         let rules = self.handles.rules.clone();
         let keep = move |all: &mut Devices| {
@@ -523,7 +496,7 @@ impl Keeper {
     async fn change_entries(&mut self) {
         self.is_dirty = false;
         let kernel = &mut self.kernel;
-        let plan = kernel.mirror.plan(&kernel.members, &kernel.routing);
+        let plan = kernel.mirror.plan(&kernel.members);
         self.apply(plan).await;
     }
 

@@ -159,7 +159,7 @@ async fn of_workload(
     let api: Api<DynamicObject> = Api::namespaced_with(cluster.client(), namespace, &resource);
     match call(format!("read {kind} {name}"), api.get_metadata(name)).await {
         Ok(found) => Ok(mistakes(Place::Workload, &found.metadata)),
-        // The manifest of weft 0.2 does not allow it.
+        // The hints about the pod and its Namespace do not need the workload.
         Err(ApiFailure::NotFound { .. } | ApiFailure::Forbidden { .. }) => Ok(Vec::new()),
         Err(error) => Err(error),
     }

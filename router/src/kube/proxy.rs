@@ -152,7 +152,7 @@ impl Cluster {
             Ok(found) => Ok(found
                 .data
                 .and_then(|data| serde_saphyr::from_str(data.get(key)?).ok())),
-            // The manifest of weft 0.2 does not allow it.
+            // A manifest that was moved to another namespace does not allow it.
             Err(ApiFailure::NotFound { .. } | ApiFailure::Forbidden { status: 403, .. }) => {
                 Ok(None)
             }

@@ -1,6 +1,6 @@
 //! The custom resource in which a node registers. It has the Node's name.
 //!
-//! The manifest of 0.3.0 neither defines nor allows it. Routers then use only the ConfigMap.
+//! While the cluster does not define or allow it, routers use only the ConfigMap.
 
 use std::sync::atomic::Ordering::Relaxed;
 

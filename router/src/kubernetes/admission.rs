@@ -67,7 +67,7 @@ impl<F: RouterActions> Reconciler<'_, F> {
         if members.is_admitted {
             self.admission.is_decided = true;
             self.admission.was_recorded |= self.admission.is_recorded;
-            // The replaced router may be of weft 0.2, and may return.
+            // The replaced router may return.
             if !self.admission.was_recorded && !self.actions.is_on_trial() {
                 let changes = [(admitted_key(me), Some(YES)), (successor_key(uid), None)];
                 if self.write_own(uid, Some(YES), &changes).await? && self.range.is_small {
@@ -130,13 +130,11 @@ pub(super) fn is_intact(record: &BTreeMap<String, String>, name: &str, uid: &str
 }
 
 fn admits(record: &Record, me: &str, uid: &str, range: RangeId) -> bool {
-    let mut others = self_registered(record).filter(|name| *name != me);
-    let has_entry = |name: &str| record.data.contains_key(&admitted_key(name));
+    let has_others = self_registered(record).any(|name| name != me);
     is_intact(&record.data, me, uid)
         && record.data.get("id") == Some(&range.to_string())
-        // A node without an entry runs weft 0.2, which records no `weft rmpeer`. weft 0.3.0 records
-        // none in a Registration.
-        && others.all(|name| !record.has_registration && has_entry(name))
+        // A router without access to Registrations records `weft rmpeer` only in the ConfigMap.
+        && !(record.has_registration && has_others)
 }
 
 #[cfg(test)]
@@ -164,7 +162,7 @@ mod tests {
             admits(&record, "a", "1", range)
         };
         assert!(admits(&intact, false));
-        assert!(!admits(&intact, true), "b may run 0.3.0");
+        assert!(!admits(&intact, true), "b may lack access to Registrations");
         let mut recalled = intact.clone();
         recalled.insert(admitted_key("b"), RECALLED.to_owned());
         assert!(admits(&recalled, true));
@@ -172,7 +170,6 @@ mod tests {
             ("admitted.a", Some(NO)),
             ("admitted.a", Some(RECALLED)),
             ("admitted.a", None),
-            ("admitted.b", None),
             ("node.a", Some("0")),
             ("node.a", None),
             ("heir.1", Some("b")),

@@ -71,8 +71,6 @@ pub(crate) struct RangeState {
     pages: u32,
     /// Whether that was less than one page.
     pub(super) is_small: bool,
-    /// The first Nodes that may run weft 0.3.0, unless this one is in the ConfigMap too.
-    pub(super) listed: BTreeSet<String>,
 }
 
 impl RangeState {
@@ -87,9 +85,6 @@ impl RangeState {
             .take(page)
             .map(str::to_owned)
             .collect();
-        let is_listed = !record.has_registration && record.data.contains_key(&node_key(me));
-        let others = listed().filter(|name| !is_listed && is_other(name));
-        self.listed = others.take(page).map(str::to_owned).collect();
         self.first_have_none = names()
             .min()
             .is_some_and(|name| !is_among_first(nodes, name));

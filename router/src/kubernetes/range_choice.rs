@@ -159,7 +159,7 @@ fn recorded(record: &Record, last: Option<Ranges>) -> Option<Ranges> {
     let read = |key| record.data.get(key)?.parse::<Ranges>().ok();
     let is_started = record.data.contains_key("id");
     let ring = read("range").or(is_started.then(|| last.unwrap_or_default()))?;
-    // weft 0.2 records no IPv6 range.
+    // The record may lack `ranges`, and `range` has only one family.
     let mut whole = [read("ranges"), last].into_iter().flatten();
     whole
         .find(|whole| whole.ring() == ring.ring())

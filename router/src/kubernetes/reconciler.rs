@@ -66,9 +66,6 @@ pub trait RouterActions: Send + Sync {
     /// Those of these nodes that the mesh does not reach.
     fn unreached(&self, names: Vec<String>) -> impl Future<Output = BTreeSet<String>> + Send;
 
-    /// The peers that are known to run a release with Registrations.
-    fn updated_peers(&self) -> impl Future<Output = BTreeSet<String>> + Send;
-
     /// Returns when a peer or the address pool has changed. Has to be cancel safe.
     fn changed(&self) -> impl Future<Output = ()> + Send;
 
@@ -315,14 +312,12 @@ impl<F: RouterActions> Reconciler<'_, F> {
         is_due
     }
 
-    /// The number of running nodes with a lower name. For a node with a Registration, those do not
-    /// count that may not know Registrations.
+    /// The number of running nodes with a lower name.
     pub(super) fn rank(&self, nodes: &Nodes) -> u32 {
         let lower = nodes
             .keys()
             .take_while(|name| name.as_str() < self.options.me.as_str());
         let running = lower.filter(|name| !self.unreached.contains(*name) && !is_gone(nodes, name));
-        let running = running.filter(|name| !self.range.listed.contains(*name));
         u32::try_from(running.count()).unwrap_or(u32::MAX)
     }
 

@@ -25,7 +25,7 @@ impl<F: RouterActions> Reconciler<'_, F> {
         if let Some(record) = record.as_mut().filter(|record| !mentions(record, me))
             && let Some(own) = self.cluster.registration(me, false).await?
             && own.record == record.uid
-            // Routers of 0.3.0 may have freed the block of an earlier Node, and left this object.
+            // The object may be that of an earlier Node, whose block was freed.
             && nodes.get(me).is_some_and(|node| node.uid == own.node)
         {
             let keys = [(node_key(me), own.node), (admitted_key(me), own.admitted)];
@@ -61,7 +61,7 @@ impl<F: RouterActions> Reconciler<'_, F> {
         cluster.change_record(None, changes).await.map(|()| true)
     }
 
-    /// Moves this node's keys into its Registration, once no router of 0.3.0 needs them.
+    /// Moves this node's keys into its Registration.
     pub(super) async fn leave_config_map(
         &mut self,
         nodes: &Nodes,
@@ -76,11 +76,6 @@ impl<F: RouterActions> Reconciler<'_, F> {
         }) else {
             return Ok(());
         };
-        let updated = self.actions.updated_peers().await;
-        let mut others = self_registered(record).filter(|name| *name != me);
-        if !others.all(|name| updated.contains(name)) {
-            return Ok(());
-        }
         let Some(members) = self.actions.members().await.filter(|all| all.is_admitted) else {
             return Ok(());
         };
@@ -98,8 +93,8 @@ impl<F: RouterActions> Reconciler<'_, F> {
         Ok(())
     }
 
-    /// Moves the Registrations of departed or removed nodes into the ConfigMap, where routers of
-    /// all releases agree on a successor. That ends their admission. Returns true after a change.
+    /// Moves the Registrations of departed or removed nodes into the ConfigMap, where the routers
+    /// agree on a successor. That ends their admission. Returns true after a change.
     pub(super) async fn recall(
         &self,
         record: &Record,
@@ -133,7 +128,8 @@ impl<F: RouterActions> Reconciler<'_, F> {
     }
 }
 
-/// The nodes whose own routers have registered in the ConfigMap. These may run weft 0.3.0.
+/// The nodes whose own routers have registered in the ConfigMap. They may lack access to
+/// Registrations.
 pub(super) fn self_registered(record: &Record) -> impl Iterator<Item = &str> {
     let admitted = |name: &str| record.data.get(&admitted_key(name));
     let names = registered(&record.data).map(|(name, _)| name);

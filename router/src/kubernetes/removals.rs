@@ -87,9 +87,8 @@ impl RemovalWatch {
                     false => None,
                 };
             }
-            // The manifest of 0.3.0 does not allow the watch. That is harmless until a removal.
-            let is_needed = self.needs_all_nodes() || published.flatten().is_some();
-            *self.trouble.lock() = (watch_error.clone().filter(|_| is_needed))
+            *self.trouble.lock() = watch_error
+                .clone()
                 .or_else(|| write_error.as_ref().map(ToString::to_string))
                 .or_else(|| known.as_ref()?.as_ref()?.error.clone());
         }

@@ -50,7 +50,6 @@ struct Recorder {
     forgotten: Mutex<Vec<PeerName>>,
     report: Mutex<Option<Report>>,
     reached: Mutex<BTreeSet<String>>,
-    updated: Mutex<BTreeSet<String>>,
     changed: Notify,
     /// The numbers of turns, and of comparisons with the members.
     turns: AtomicUsize,
@@ -108,10 +107,6 @@ impl RouterActions for Arc<Recorder> {
 
     async fn unreached(&self, names: Vec<String>) -> BTreeSet<String> {
         &BTreeSet::from_iter(names) - &self.reached.lock().unwrap()
-    }
-
-    async fn updated_peers(&self) -> BTreeSet<String> {
-        self.updated.lock().unwrap().clone()
     }
 
     async fn changed(&self) {

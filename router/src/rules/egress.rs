@@ -11,8 +11,7 @@
 //!   They also see what never passed the first hook: packets of IPVS, and of a container's other
 //!   networks.
 //!
-//! The chains are in the table that masquerades. So the kernel never has one without the other, and
-//! an earlier release removes them.
+//! The chains are in the table that masquerades. So the kernel never has one without the other.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

@@ -36,7 +36,7 @@ pub const USED: &str = "kernel_peers";
 /// The same addresses. Each element counts what is sent there, or received from there.
 pub const SWITCHED: [&str; 2] = ["to_vteps", "from_vteps"];
 /// The counter of all that these elements count. It is far cheaper to read. Without the prefix
-/// `QUERIES` it would count as drops, also for 0.3.0 after a rollback.
+/// `QUERIES` it would count as drops.
 pub const SWITCHED_TOTAL: &str = "queries_kernel_frames";
 /// The types of the frames that the TAP has just got.
 const FLOODED: &str = "flooded";

@@ -229,7 +229,7 @@ pub(super) fn ipam_init(text: &str) -> Result<IpamInit, String> {
             ..IpamInit::default()
         });
     }
-    // Earlier releases let this number of nodes agree on the first owners of the range.
+    // It has no effect, but stored settings may have it.
     if let Some(count) = text.strip_prefix("consensus=") {
         return match count.trim().parse::<u32>() {
             Ok(1..) => Ok(IpamInit::default()),

@@ -58,7 +58,6 @@ pub(crate) fn status() -> Status {
         roaming: false,
         rtt: (state == mesh::PeerState::Up).then_some(Duration::from_micros(312)),
         version: Some("0.1.0".to_owned()),
-        can_remove: false,
     };
     let peers = [
         view(0xab, "node-2", mesh::PeerState::Up, None),

@@ -74,7 +74,7 @@ impl Origin {
             match message {
                 Some(Message::Router) => router = <[OwnedFd; 2]>::try_from(descriptors).ok(),
                 Some(Message::Return) => returned = <[OwnedFd; 4]>::try_from(descriptors).ok(),
-                Some(Message::Signals) => signals = descriptors.pop().map(Into::into),
+                Some(Message::Signals) => signals = descriptors.pop(),
                 Some(Message::Fallback) => held.fallback = descriptors,
                 message => held.take(message, descriptors),
             }
@@ -89,10 +89,10 @@ impl Origin {
             };
             return Ok(Self(Before::Failed(failed, held)));
         }
-        let found = pid.zip(router);
-        let (pid, [socket, last]) =
+        let found = pid.zip(router).zip(signals);
+        let ((pid, [socket, last]), signals) =
             found.with_context(|| format!("invalid {VARIABLE}: unset it"))?;
-        let child = Child::new(pid, socket.into(), signals, LastError(last.into()));
+        let child = Child::new(pid, socket.into(), signals.into(), LastError(last.into()));
         Ok(Self(Before::Reloaded(child, held)))
     }
 
@@ -225,7 +225,7 @@ impl Reload {
         Message::Router.send(&near, &[child.socket.as_fd(), child.last.0.as_fd()])?;
         Message::Kit.send(&near, &held.kit)?;
         Message::Sockets.send(&near, held.sockets.as_slice())?;
-        Message::Signals.send(&near, child.signals.as_slice())?;
+        Message::Signals.send(&near, &[child.signals.as_fd()])?;
         Message::Listener.send(&near, held.listener.as_slice())?;
         match held.fallback.as_slice() {
             [] => Message::Fallback.send(&near, &self.fallback()?)?,

@@ -134,9 +134,9 @@ pub(crate) async fn take_part(
                     let has_room = askers.len() < MOST_OF_PEERS
                         && askers.values().filter(|id| **id == from).count() < MOST_AT_ONCE;
                     match Message::decode(&payload) {
-                        Some(Message::Ask { run, request, reads_traces }) if has_room => {
+                        Some(Message::Ask { run, request, .. }) if has_room => {
                             let surveys = surveys.clone();
-                            let answer = async move { surveys.answer(from, run, &request, reads_traces).await };
+                            let answer = async move { surveys.answer(from, run, &request).await };
                             askers.insert(answers.spawn(answer).id(), from);
                         }
                         Some(Message::Report { run, report }) => surveys.take(from, run, *report),
@@ -259,7 +259,7 @@ impl Surveys {
     }
 
     /// Answers another node.
-    async fn answer(&self, from: PeerId, run: u64, request: &SurveyRequest, reads_traces: bool) {
+    async fn answer(&self, from: PeerId, run: u64, request: &SurveyRequest) {
         let asked = tokio::time::Instant::now();
         let mut report = match self.report(request).await {
             Ok(report) => report,
@@ -269,7 +269,6 @@ impl Surveys {
             return;
         }
         self.mute(std::slice::from_mut(&mut report));
-        report.is_cut |= !reads_traces;
         let node = &self.handles.node;
         let spread = spread(
             node.read(|node, _| node.mesh().size())

@@ -295,17 +295,10 @@ impl Tracer {
         began: Instant,
     ) -> Result<Observation, String> {
         let node = node.ok_or("it has no router")?;
-        let watched = match (&node.unreachable, node.version.as_deref()) {
-            (Some(reason), _) => return Err(reason.clone()),
-            (_, Some(version))
-                if ["0.1.", "0.2.", "0.3."]
-                    .iter()
-                    .any(|old| version.starts_with(old)) =>
-            {
-                return Err(format!("it runs weft {version}, update it"));
-            }
-            _ if node.id == self.handles.id => self.watch(watch.clone()).await?,
-            _ => {
+        let watched = match &node.unreachable {
+            Some(reason) => return Err(reason.clone()),
+            None if node.id == self.handles.id => self.watch(watch.clone()).await?,
+            None => {
                 let (reply, result) = oneshot::channel();
                 self.awaited.lock().insert((watch.run, node.id), reply);
                 let _awaited = Awaited(self, watch.run, node.id);

@@ -14,7 +14,7 @@ use nix::sys::signal::Signal;
 use serde_json::json;
 
 use crate::case::Case;
-use crate::cluster::{CLIENTS, Cluster, SERVERS, THIRD, address, status, wait};
+use crate::cluster::{Cluster, SERVERS, THIRD, address, wait};
 use crate::traffic::forbidden::Forbidden;
 use crate::underlay::{assign, switch};
 
@@ -87,12 +87,7 @@ fn check(cluster: &mut Cluster) -> Result<()> {
             await_source(pod, to, node, address(pod, family)).context("from a pod to a node")?;
         }
     }
-    wait(|| {
-        let conditions = status(&cluster.world.nodes[CLIENTS])?.conditions;
-        let is_ignored = conditions.iter().any(|one| one.name == "egress_ignored");
-        ensure!(!is_ignored, "{conditions:?}");
-        cluster.check_health()
-    })
+    wait(|| cluster.check_health())
 }
 
 /// Makes the third node the gateway to these servers. Its pods take the overlay to all nodes.

@@ -105,7 +105,6 @@ fn cluster_with_pod_cidrs_starts_without_kube_proxy() {
     node.until(has_mismatch);
 }
 
-/// The manifest of weft 0.2 has named the range.
 #[test]
 #[ignore = "needs namespaces: .ci/full"]
 fn running_cluster_keeps_its_range_when_the_setting_goes() {

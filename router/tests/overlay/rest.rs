@@ -14,15 +14,14 @@ use crate::encrypted::Password;
 const SETTLING_TIME: Duration = Duration::from_secs(85);
 /// It has one slow tick.
 const WINDOW: Duration = Duration::from_secs(60);
-/// The limits for one second, among three nodes. weft 0.3.0 has 72 wake-ups and 7,000 bytes.
+/// The limits for one second, among three nodes.
 const MAX_WAKE_UPS: u64 = 30;
 const MAX_PACKETS: u64 = 5;
 const MAX_BYTES: u64 = 1000;
-/// A kernel path has its own probes, and its counters are read each second. weft 0.3.0 has about 135
-/// wake-ups, 36 packets and 12,000 bytes with direct routes.
+/// A kernel path has its own probes, and its counters are read each second.
 const KERNEL_PATH_LIMITS: [u64; 3] = [70, 10, 2000];
-/// A lone router has 9, and one of weft 0.3.0 has 33. Beside other tests it also waits for the
-/// kernel's locks, which can double that.
+/// A lone router has 9. Beside other tests it also waits for the kernel's locks, which can double
+/// that.
 const MAX_LONE_WAKE_UPS: u64 = 28;
 
 /// How often each thread of a router and its supervisor has gone to sleep, by its ID and name.

@@ -338,10 +338,9 @@ fn node_has_no_part_in_the_network() {
         .map(|node| attach(node, &config(node, &Value::Null)));
     for node in &mut nodes {
         node.process.kill().unwrap();
-        // The addresses of weft 0.2, and the setting of kube-proxy's strictARP.
+        // Addresses that the router must remove, and the setting of kube-proxy's strictARP.
         let script = "ip address add 10.81.200.1/16 dev weft-vms; ip address add fe80::7/64 dev weft-vms
-            ip address add fd32::10.81.200.1/112 dev weft-vms; sysctl -q net.ipv4.conf.all.arp_ignore=1
-            ip address add 169.254.255.67/32 dev $(ip -br link show type vxlan | awk '{print $1; exit}')";
+            ip address add fd32::10.81.200.1/112 dev weft-vms; sysctl -q net.ipv4.conf.all.arp_ignore=1";
         sh(&node.machine.netns, script);
         let nat = "table inet main {
             chain in { type nat hook prerouting priority -150; iifname != eth0 meta l4proto udp redirect; }

@@ -224,7 +224,7 @@ impl Cluster {
             received: 0,
             verdict: FlowVerdict::Denied {
                 reason: denial("payments"),
-                policy: None,
+                policy: Some("NetworkPolicy payments/database-clients".to_owned()),
                 ago_secs: 2,
             },
         });

@@ -162,16 +162,7 @@ fn was_cut_off(survey: &Survey, record: &Record<'_>) -> bool {
 fn records(survey: &Survey) -> impl Iterator<Item = Record<'_>> {
     survey.reports.iter().flat_map(|report| {
         let failed = report.failures.iter().flatten();
-        // weft 0.2 does not mark its witnesses.
-        let is_own = |flow: &FailedFlow| match flow.attempts {
-            Some(_) => !flow.is_witness,
-            None => flow
-                .from
-                .node
-                .as_ref()
-                .is_none_or(|node| *node == report.node),
-        };
-        let failed = failed.filter(move |flow| flow.matters() && is_own(flow));
+        let failed = failed.filter(|flow| flow.matters());
         let failed = failed.map(|flow| (Cow::Borrowed(flow), None));
         let denied = report.denied.iter().filter(|one| !one.audited);
         let denied = denied.map(|one| (Cow::Owned(denied_flow(one)), Some(&one.reason[..])));
@@ -207,7 +198,6 @@ pub fn denied_flow(denied: &DeniedConnection) -> FailedFlow {
         working_servers: 0,
         span: denied.span(),
         attempts: None,
-        is_witness: false,
         asked: None,
         icmp: None,
         repeated_bytes: None,

@@ -287,7 +287,13 @@ fn connections_denied_for_one_reason_are_one_problem() {
     );
 }
 
-/// A flow from a pod on node 0 to one on node 1 that has failed for 20 s, as weft 0.2 reports it.
+const ONE_ATTEMPT: crate::Attempts = crate::Attempts {
+    all: 1,
+    failed: 1,
+    lasts: false,
+};
+
+/// A flow from a pod on node 0 to one on node 1 that has failed for 20 s.
 fn failed(client: u8, server: u8, port: u16, failure: Failure) -> FailedFlow {
     let end = |app: &str, node, number: u8| FailedEnd {
         name: format!("shop/{app}-{number}"),
@@ -307,8 +313,11 @@ fn failed(client: u8, server: u8, port: u16, failure: Failure) -> FailedFlow {
             began_secs: 20,
             ..Span::default()
         },
-        attempts: None,
-        is_witness: false,
+        attempts: Some(crate::Attempts {
+            all: 9,
+            failed: 9,
+            lasts: true,
+        }),
         other_failures: Vec::new(),
         working_servers: 0,
         asked: None,
@@ -367,9 +376,10 @@ fn single_attempts_are_no_problem() {
     let once = |server, failure| {
         let mut flow = failed(1, server, 80, failure);
         flow.span.last_secs = flow.span.began_secs;
+        flow.attempts = Some(ONE_ATTEMPT);
         flow
     };
-    for failure in [Failure::Unanswered, Failure::Filtered, Failure::Refused] {
+    for failure in [Failure::Unanswered, Failure::Refused] {
         let mut survey = cluster(3, &BTreeMap::new());
         survey.reports[0].failures = Some((0..12).map(|to| once(to, failure)).collect());
         assert_eq!(problems(&survey), []);
@@ -458,7 +468,7 @@ proptest! {
     ) {
         let servers: BTreeSet<_> = flows.iter().map(|(_, server)| server).collect();
         let refused = |client, server, port| failed(client, server, port, Failure::Refused);
-        let short = |flow| FailedFlow { span: Span::default(), ..flow };
+        let short = |flow| FailedFlow { span: Span::default(), attempts: Some(ONE_ATTEMPT), ..flow };
         let mut all: Vec<_> = flows.iter().map(|(from, to)| refused(*from, *to, 80)).collect();
         all.extend((1..=scanned).map(|port| short(refused(9, 9, port))));
         all.push(short(refused(8, 8, 80)));

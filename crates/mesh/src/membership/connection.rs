@@ -92,8 +92,6 @@ pub(crate) struct Connection {
     /// Whether it gets no announcements, because neither side needs it and the peer is reachable on
     /// another route.
     pub(crate) quiet: bool,
-    /// Whether the other side understands offers of broadcasts. 0.3.0 does not.
-    pub(crate) takes_offers: bool,
     /// Entries queued for it, which the other side requested or cannot have.
     pub(crate) queued_entries: BTreeSet<PeerId>,
 }
@@ -127,7 +125,6 @@ impl Connection {
             needed_there: true,
             spare_at: None,
             quiet: false,
-            takes_offers: false,
             queued_entries: BTreeSet::new(),
         }
     }

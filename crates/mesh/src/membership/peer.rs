@@ -51,8 +51,6 @@ pub struct PeerView {
     pub rtt: Option<Duration>,
     /// The peer's software version.
     pub version: Option<String>,
-    /// Whether it enforces the removal of nodes. Releases before 0.4.0 do not.
-    pub can_remove: bool,
     /// Whether it is often off.
     pub roaming: bool,
 }

@@ -187,9 +187,6 @@ impl Transport {
         ids: Vec<BroadcastId>,
         now: Duration,
     ) {
-        if let Some(connection) = core.neighbours.get_mut(conn) {
-            connection.takes_offers = true;
-        }
         for (origin, sequence) in ids {
             if !core.is_known(origin) {
                 core.counters.gossip_unknown += 1;
@@ -213,15 +210,12 @@ impl Transport {
         }
         let to = core.neighbours.iter();
         let to = to.filter(|(id, conn)| *id != broadcast.origin && Some(*conn) != from);
-        let may_offer = from.is_some() && broadcast.payload.len() > MAX_PUSHED_LEN;
-        let (offered, pushed): (Vec<_>, _) = to.map(|(_, conn)| conn).partition(|conn| {
-            may_offer && core.neighbours.get(*conn).is_some_and(|it| it.takes_offers)
-        });
-        if !offered.is_empty() {
-            self.offers.offer(core, &broadcast, offered, now);
+        let to: Vec<_> = to.map(|(_, conn)| conn).collect();
+        if from.is_some() && broadcast.payload.len() > MAX_PUSHED_LEN && !to.is_empty() {
+            return self.offers.offer(core, &broadcast, to, now);
         }
         let message = Message::Broadcast(broadcast);
-        for conn in pushed {
+        for conn in to {
             core.counters.gossip_carried += u64::from(from.is_some());
             core.send(conn, &message);
         }

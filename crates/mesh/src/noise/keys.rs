@@ -41,7 +41,7 @@ impl CipherChoice {
 }
 
 /// Bit beside the ciphers in an offer and its answer: the sender accepts several frames in one
-/// datagram. Older releases ignore it.
+/// datagram.
 pub(crate) const AGGREGATES: u8 = 4;
 /// Likewise: the sender accepts lanes.
 pub(crate) const LANES: u8 = 8;

@@ -21,8 +21,6 @@ struct Pair {
     now: Duration,
     /// The number of records that were sent.
     sent: usize,
-    /// Whether messages lose the fields that 0.3.0 neither writes nor reads.
-    is_mixed: bool,
 }
 
 impl Pair {
@@ -32,7 +30,6 @@ impl Pair {
             known: Default::default(),
             now: S(0),
             sent: 0,
-            is_mixed: false,
         };
         pair.meet();
         pair
@@ -65,12 +62,8 @@ impl Pair {
                     match output {
                         Output::Gossip { payload, .. } => {
                             assert!(payload.len() <= MAX_GOSSIP);
-                            let mut message = Message::decode(&payload[..]).unwrap();
+                            let message = Message::decode(&payload[..]).unwrap();
                             self.sent += message.new.len();
-                            if self.is_mixed {
-                                (message.version, message.sender_run) = (Vec::new(), 0);
-                            }
-                            let payload = message.encode_to_vec();
                             if !is_lost() {
                                 self.nodes[1 - at].gossip(id(from), name(from), &payload, self.now);
                             }
@@ -325,12 +318,11 @@ fn repetitions_become_rare_but_later_while_connections_change_in_a_small_cluster
     }
 }
 
-/// Each run numbers the records in another order. 0.3.0 gets and sends all of them.
+/// Each run numbers the records in another order.
 #[test]
 fn restarts_send_only_records_that_the_other_side_lacks() {
     for seed in 0..50 {
         let (mut pair, mut random) = (Pair::new(), SplitMix64::new(seed));
-        pair.is_mixed = seed % 5 == 0;
         let mut record = || format!("{:x<300}", random.next_u64()).into_bytes();
         let mut own = [(); 2].map(|()| BTreeSet::from([(); 5].map(|()| record())));
         let settle = |pair: &mut Pair, own: &[BTreeSet<Vec<u8>>; 2]| {
@@ -352,10 +344,7 @@ fn restarts_send_only_records_that_the_other_side_lacks() {
             }
             pair.restart(round % 2, 100 + u64::from(round));
             let sent = settle(&mut pair, &own);
-            assert!(
-                pair.is_mixed || sent == if is_damaged { 5 } else { 0 },
-                "seed {seed}: {sent}"
-            );
+            assert_eq!(sent, if is_damaged { 5 } else { 0 }, "seed {seed}");
             for own in &mut own {
                 own.pop_first();
                 own.insert(record());

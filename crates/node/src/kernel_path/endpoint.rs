@@ -9,11 +9,11 @@ use serde::{Deserialize, Serialize};
 pub struct TestEndpoint {
     /// Its address.
     pub address: IpAddr,
-    /// The address of its node's bridge. If that has none, `address` again: weft 0.2 pings it.
+    /// The address of its node's bridge. If that has none, `address` again.
     pub host: IpAddr,
     /// The MTU of the node's pods.
     pub mtu: u16,
-    /// Whether the node uses direct routes. Earlier releases do not say, and have other probes.
+    /// Whether the node uses direct routes.
     #[serde(default)]
     pub direct: bool,
     /// The IPv6 counterparts of `address` and `host`, if the node serves both families.

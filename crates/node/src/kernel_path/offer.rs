@@ -1,6 +1,6 @@
 //! The data of the probes of a direct route, between the endpoints of two nodes.
 //!
-//! Pings carry an [`Offer`]. The kernel and routers of earlier releases answer them too. A UDP
+//! Pings carry an [`Offer`]. The kernel answers them too. A UDP
 //! datagram comes back with the source address under which it arrived.
 
 use std::net::{IpAddr, Ipv6Addr};
@@ -11,7 +11,7 @@ use wire::PeerId;
 const MAGIC: [u8; 4] = *b"wfp\x01";
 /// Length of the data. The rest is padding.
 pub const OFFER_LEN: usize = 18;
-/// The numbers of next hops. Earlier releases also route over VXLAN, which is 1.
+/// The numbers of next hops. 1 is reserved.
 const DIRECT_HOP: u8 = 0;
 const NO_HOP: u8 = 0xff;
 /// Numbers for the probes of a round, which follow each other. A power of two, because they wrap.

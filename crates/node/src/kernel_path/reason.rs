@@ -102,9 +102,7 @@ impl Reason {
             Self::Departed => "this node has left".into(),
             Self::NoRules => "the nftables rules are not in place".into(),
             Self::Host(error) => error.clone(),
-            Self::PeerUserspace => {
-                format!("{peer} has --datapath userspace, or an earlier release")
-            }
+            Self::PeerUserspace => format!("{peer} has --datapath userspace"),
             Self::PeerNotDirect => format!("{peer} does not have --datapath direct"),
             Self::PeerLacksRange => format!("{peer} does not have this IPv6 range"),
             Self::PeerDeparted => "it is no member of the network".into(),

@@ -47,7 +47,6 @@ function portLink(f, by) {
 const failures = {
   gone: "no pod", refused: "refused", rejected: "rejected",
   server_stalled: "stalled", client_stalled: "stalled",
-  hung: "kept waiting", queue_full: "listen queue full",
 };
 
 // Such as "36 % refused".

@@ -253,7 +253,7 @@ pub fn trace(seen: &Seen<'_>, query: &TraceQuery, answer: &PolicyAnswer) -> Answ
     let view = Trace {
         query: query.clone(),
         steps,
-        remedies: answer.rules(),
+        remedies: answer.rules.clone(),
         checks,
         not_enforced,
         flow: flow.cloned(),

@@ -31,7 +31,7 @@ pub(super) fn show(
     if since_secs.is_some() && !without.is_empty() {
         let nodes = control::first_few(without, 5);
         print_error(format_args!(
-            "no history of connections from {nodes}: an earlier release, or no access to conntrack"
+            "no history of connections from {nodes}: no access to conntrack"
         ));
     }
     match format {

@@ -400,7 +400,6 @@ node-2          vxlan   yes   up     1m15s  192.0.2.171:6784  1450  0.31ms  0%
         for (next_hop, address, shown) in [
             (None, None, "192.0.2.171:6784"),
             (Some(NextHop::Vxlan), device.parse().ok(), device),
-            // A router of 0.3.0 does not name the port.
             (Some(NextHop::Vxlan), None, "192.0.2.171"),
             (Some(NextHop::Direct), None, "192.0.2.171"),
         ] {

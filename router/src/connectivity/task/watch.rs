@@ -437,7 +437,7 @@ async fn report(
     }
     let mut nodes = None;
     let link = |name: &PeerName| links.iter().find(|link| link.name == *name);
-    // A narrow link has its own condition, and endpoints of earlier releases ignore its fragments.
+    // A narrow link has its own condition.
     let is_narrow = |name: &PeerName| {
         link(name)
             .and_then(|link| link.quality.mtu)

@@ -45,7 +45,7 @@ impl Cluster {
     fn of(nodes: impl IntoIterator<Item = u8>) -> Self {
         let testers = nodes
             .into_iter()
-            .map(|n| (id(n), Tester::new(id(n), name(n), "2.0")));
+            .map(|n| (id(n), Tester::new(id(n), name(n))));
         Self {
             nodes: testers.collect(),
             attached: BTreeMap::new(),
@@ -145,15 +145,11 @@ fn every_node_checks_every_node_and_endpoints_are_removed() {
 #[test]
 fn missing_nodes_are_reported_with_a_reason() {
     let mut cluster = Cluster::of([1, 2]);
-    let old = Candidate {
-        version: Some("1.0".to_owned()),
-        ..candidate(3)
-    };
     let down = Candidate {
         unreachable: Some("is down".to_owned()),
         ..candidate(5)
     };
-    let all = vec![candidate(1), candidate(2), old, candidate(4), down];
+    let all = vec![candidate(1), candidate(2), candidate(4), down];
     let tester = cluster.nodes.get_mut(&id(1)).unwrap();
     tester
         .begin(7, all, Duration::ZERO, Duration::ZERO)
@@ -171,10 +167,7 @@ fn missing_nodes_are_reported_with_a_reason() {
     let expected = [
         None,
         None,
-        Some("runs weft 1.0, which does not support this test: update it"),
-        Some(
-            "did not answer within 3s: its version of weft is too old for this test, or its router hangs",
-        ),
+        Some("did not answer within 3s: its router may hang"),
         Some("is down"),
     ];
     assert_eq!(problems, expected);

@@ -167,7 +167,7 @@ proptest! {
                     is_dirty |= mirror.needs_plan(change, |_, remote| used.contains(&remote));
                 }
                 if std::mem::take(&mut is_dirty) {
-                    let plan = mirror.plan(&wanted, &BTreeSet::new());
+                    let plan = mirror.plan(&wanted);
                     let needed = kernel.learned().filter(|entry| {
                         let remote = entry.remote.unwrap();
                         admitted.contains_key(&remote) && kernel.cached[&entry.mac] == remote

@@ -32,8 +32,8 @@ pub(crate) enum Fault {
     Hang,
 }
 
-/// A client with this token has the permissions of weft 0.3.0.
-pub(crate) const OLD_TOKEN: &str = "0.3.0";
+/// A client with this token has no access to Registrations.
+pub(crate) const LIMITED_TOKEN: &str = "limited";
 
 #[derive(Default)]
 struct Data {
@@ -67,8 +67,9 @@ impl Data {
 
     fn refuses_registrations(&self, headers: &HeaderMap) -> Option<Response> {
         let token = headers.get("authorization");
-        let is_old = token.is_some_and(|token| token.as_bytes().ends_with(OLD_TOKEN.as_bytes()));
-        let status = self.registration_status.or(is_old.then_some(403))?;
+        let is_limited =
+            token.is_some_and(|token| token.as_bytes().ends_with(LIMITED_TOKEN.as_bytes()));
+        let status = self.registration_status.or(is_limited.then_some(403))?;
         Some(refusal(status, "Test"))
     }
 

@@ -128,7 +128,6 @@ async fn i1_running_node_leaves_the_trace_of_its_removal() {
 async fn router_on_trial_records_neither_its_ranges_nor_its_admission() {
     step_clock();
     trial(None, Some("no")).await;
-    // A missing key shows that weft 0.2 may return.
     trial(Some(403), None).await;
 }
 

@@ -1,6 +1,6 @@
 //! Registrations beside the keys of the ConfigMap.
 //!
-//! A reconciler that may not use Registrations stands in for a router of 0.3.0.
+//! A limited router has no access to Registrations.
 
 use std::collections::BTreeMap;
 use std::panic::AssertUnwindSafe;
@@ -10,7 +10,7 @@ use proptest::prelude::*;
 use proptest::strategy::ValueTree as _;
 use proptest::test_runner::TestRunner;
 
-use super::apiserver::OLD_TOKEN;
+use super::apiserver::LIMITED_TOKEN;
 use super::*;
 
 const LOOK: Duration = Duration::from_millis(200);
@@ -94,8 +94,6 @@ async fn node_gets_a_registration_whenever_the_record_appears() {
     step_clock();
     for reads_before in 0..12 {
         let server = three_nodes_with_record().await;
-        // It may run 0.3.0, so keys that are in the ConfigMap stay there.
-        server.write_record("node.a", "uid-a");
         for _ in 0..reads_before {
             server.fail("get", Fault::Status(404));
         }
@@ -131,7 +129,7 @@ async fn keys_move_at_admission_whenever_the_record_appears() {
 
 /// Only the image is updated at first.
 #[tokio::test(start_paused = true)]
-async fn keys_move_once_the_manifest_and_all_routers_are_updated() {
+async fn keys_move_once_the_manifest_is_updated() {
     step_clock();
     for status in [403, 404] {
         let server = three_nodes();
@@ -143,12 +141,10 @@ async fn keys_move_once_the_manifest_and_all_routers_are_updated() {
         })
         .await;
         server.refuse_registrations(None);
-        let reads = server.requests("get");
-        eventually("it is read", || server.requests("get") > reads + 3).await;
-        assert!(is_admitted(&server.config_map(), "a"), "b may run 0.3.0");
-        a.actions.updated.lock().unwrap().insert("b".to_owned());
         eventually("a has moved", || !has(&server.config_map(), "node", "a")).await;
-        assert!(is_admitted(&server.record(), "a") && server.registrations() == ["a"]);
+        assert!(
+            is_admitted(&server.record(), "a") && server.registrations().contains(&"a".to_owned())
+        );
 
         // A rollback begins with the manifest.
         server.refuse_registrations(Some(status));
@@ -175,31 +171,6 @@ async fn brief_refusal_does_not_lose_a_removal() {
     .await;
     server.refuse_registrations(None);
     eventually("c is not admitted", || !is_admitted(&server.record(), "c")).await;
-}
-
-/// Each lower name would delay the takeover by half a grace period.
-#[tokio::test(start_paused = true)]
-async fn takeover_does_not_wait_for_routers_in_the_config_map() {
-    step_clock();
-    let server = three_nodes_with_record().await;
-    drop(join(&server, "c", RARELY).await);
-    let old: BTreeSet<_> = (0..90).map(|number| format!("a{number}")).collect();
-    for name in &old {
-        server.set_node(name, name, "192.0.2.9");
-        server.write_record(&format!("node.{name}"), name);
-    }
-    let running = join(&server, "b", RARELY).await;
-    *running.actions.reached.lock().unwrap() = old;
-    running
-        .actions
-        .members
-        .lock()
-        .unwrap()
-        .extend("c".parse::<PeerName>());
-    let start = tokio::time::Instant::now();
-    server.delete_node("c");
-    eventually("b takes over", || running.removed() == ["c"]).await;
-    assert!(start.elapsed() < GRACE * 30);
 }
 
 #[tokio::test(start_paused = true)]
@@ -233,7 +204,7 @@ struct Machine {
     /// UID of its Node.
     node: Option<String>,
     router: Option<Running>,
-    is_old: bool,
+    is_limited: bool,
     is_member: bool,
     /// It was removed, and has not heard of it.
     is_removed: bool,
@@ -246,7 +217,7 @@ struct Machine {
 #[derive(Debug, Clone, Copy)]
 enum Step {
     Start {
-        is_old: bool,
+        is_limited: bool,
     },
     Stop,
     Delete,
@@ -286,7 +257,6 @@ impl World {
             *router.members.lock().unwrap() = self.names(|one| one.is_member);
             *router.removed.lock().unwrap() = self.names(|one| one.is_removed);
             *router.reached.lock().unwrap() = self.names(|one| one.router.is_some());
-            *router.updated.lock().unwrap() = self.names(|one| !one.is_old);
             let blocks = self.machines.iter().filter(|(_, one)| one.has_block);
             let blocks = blocks.map(|(name, one)| (name.parse().unwrap(), one.block));
             router.range.lock().unwrap().blocks = blocks.collect();
@@ -296,21 +266,21 @@ impl World {
 
     /// Whether a running router can read the node's registration.
     fn is_visible(&self, name: &str) -> bool {
-        let is_new = |one: &Machine| one.router.is_some() && !one.is_old;
-        has(&self.server.config_map(), "node", name) || self.machines.values().any(is_new)
+        let has_access = |one: &Machine| one.router.is_some() && !one.is_limited;
+        has(&self.server.config_map(), "node", name) || self.machines.values().any(has_access)
     }
 
-    async fn start(&mut self, name: &'static str, is_old: bool) {
+    async fn start(&mut self, name: &'static str, is_limited: bool) {
         if self.machine(name).node.is_none() {
             let uid = format!("{name}-{}", self.server.requests("list"));
             self.server.set_node(name, &uid, "192.0.2.1");
             self.machine(name).node = Some(uid);
         }
-        let cluster = client_with(&self.server, is_old.then_some(OLD_TOKEN));
+        let cluster = client_with(&self.server, is_limited.then_some(LIMITED_TOKEN));
         let running = Running::start_as(cluster, name, &[], in_range(), LOOK);
         let actions = Arc::clone(&running.actions);
         let one = self.machine(name);
-        (one.router, one.is_old) = (Some(running), is_old);
+        (one.router, one.is_limited) = (Some(running), is_limited);
         self.gossip();
         let freed = || *actions.freed.lock().unwrap();
         eventually("the record is read", || freed().is_some()).await;
@@ -334,7 +304,7 @@ impl World {
         actions.admitted.store(true, Relaxed);
         let uid = self.machine(name).node.clone();
         eventually("it is registered", || {
-            let record = if is_old {
+            let record = if is_limited {
                 self.server.config_map()
             } else {
                 self.server.record()
@@ -357,7 +327,7 @@ impl World {
     async fn step(&mut self, name: &'static str, step: Step) {
         let one = self.machine(name);
         match step {
-            Step::Start { is_old } => self.start(name, is_old).await,
+            Step::Start { is_limited } => self.start(name, is_limited).await,
             _ if name == "a" => {}
             Step::Stop => one.router = None,
             Step::Delete if one.node.is_some() => {
@@ -445,15 +415,15 @@ impl World {
 }
 
 const NAMES: [&str; 3] = ["a", "b", "c"];
-const NEW: Step = Step::Start { is_old: false };
-const OLD: Step = Step::Start { is_old: true };
+const FULL: Step = Step::Start { is_limited: false };
+const LIMITED: Step = Step::Start { is_limited: true };
 
 async fn check(steps: &[(&'static str, Step)]) {
     let mut world = World {
         server: ApiServer::start(),
         machines: BTreeMap::new(),
     };
-    for (name, step) in NAMES.map(|name| (name, NEW)).iter().chain(steps) {
+    for (name, step) in NAMES.map(|name| (name, FULL)).iter().chain(steps) {
         world.step(name, *step).await;
     }
     // After a complete update, the ConfigMap lists no node, and only Nodes have a Registration.
@@ -462,7 +432,7 @@ async fn check(steps: &[(&'static str, Step)]) {
         .into_iter()
         .filter(|name| nodes.iter().any(|node| node == name))
     {
-        world.step(name, NEW).await;
+        world.step(name, FULL).await;
     }
     eventually("nothing is left", || {
         let record = world.server.config_map();
@@ -474,39 +444,39 @@ async fn check(steps: &[(&'static str, Step)]) {
 
 #[tokio::test(start_paused = true)]
 #[ignore = "slow: .ci/run"]
-async fn i1_removal_by_an_old_router_ends_the_admission_through_its_update() {
+async fn i1_removal_by_a_limited_router_ends_the_admission_through_its_update() {
     step_clock();
-    let removal = [("c", Step::Stop), ("a", OLD), ("b", Step::RemoveByHand)];
-    let ends = [&[("b", NEW)][..], &[("a", NEW), ("b", NEW)]];
+    let removal = [("c", Step::Stop), ("a", LIMITED), ("b", Step::RemoveByHand)];
+    let ends = [&[("b", FULL)][..], &[("a", FULL), ("b", FULL)]];
     let [first, second] = ends.map(|end| [&removal, end].concat());
     tokio::join!(check(&first), check(&second));
 }
 
 #[tokio::test(start_paused = true)]
 #[ignore = "slow: .ci/run"]
-async fn i1_registration_from_before_a_rollback_confirms_no_freed_block() {
+async fn i1_registration_from_before_a_refusal_confirms_no_freed_block() {
     step_clock();
     let rollback = [
-        ("a", OLD),
-        ("b", OLD),
-        ("c", OLD),
+        ("a", LIMITED),
+        ("b", LIMITED),
+        ("c", LIMITED),
         ("b", Step::Delete),
         ("b", Step::Expire),
     ];
-    let ends = [&[("b", NEW)][..], &[("a", NEW), ("b", NEW)]];
+    let ends = [&[("b", FULL)][..], &[("a", FULL), ("b", FULL)]];
     let [first, second] = ends.map(|end| [&rollback, end].concat());
     tokio::join!(check(&first), check(&second));
 }
 
 #[tokio::test(start_paused = true)]
 #[ignore = "slow: .ci/run"]
-async fn i1_schedules_with_old_and_new_routers_keep_the_guarantees() {
+async fn i1_schedules_with_limited_routers_keep_the_guarantees() {
     step_clock();
     let steps = [
-        NEW,
-        NEW,
-        OLD,
-        OLD,
+        FULL,
+        FULL,
+        LIMITED,
+        LIMITED,
         Step::Stop,
         Step::Delete,
         Step::Delete,

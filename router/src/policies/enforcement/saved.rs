@@ -3,7 +3,7 @@
 
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use control::AttachmentRef;
 use hostnet::errors::ResultExt as _;
@@ -29,13 +29,9 @@ pub(super) const PAUSE_PER_BYTE: Duration = Duration::from_micros(10);
 /// A file up to this size in bytes is written whole for each change.
 const SMALL: usize = 16 << 10;
 
-/// A larger one is renewed at 5 KB per second, because weft 0.2 would read no journal.
-const AGE_PER_BYTE: Duration = Duration::from_micros(200);
-
 /// What the disk has.
 struct Saved {
     id: u32,
-    written: Instant,
     inventory: Arc<Snapshot>,
     /// That of the manifests.
     revision: u64,
@@ -89,11 +85,7 @@ impl Enforcement {
 
     /// Adds the changes to the journal, or replaces the file if the journal has outgrown it.
     fn store(&self, state: &StateDir, last: Option<Saved>) -> Saved {
-        let last = last.filter(|last| {
-            last.size > SMALL
-                && last.journal < last.size
-                && last.written.elapsed() < AGE_PER_BYTE.mul_f64(last.size as f64)
-        });
+        let last = last.filter(|last| last.size > SMALL && last.journal < last.size);
         // New pods must not wait for the policies' lock while pods are encoded.
         let (revision, manifests) = self.read(|policies| {
             let is_new = last
@@ -109,7 +101,6 @@ impl Enforcement {
             state.store(StateFile::Policies, content);
             return Saved {
                 id,
-                written: Instant::now(),
                 inventory,
                 revision,
                 size,

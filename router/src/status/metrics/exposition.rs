@@ -94,16 +94,6 @@ impl Exposition {
         self.samples(&total, samples);
     }
 
-    /// Adds a total whose name does not end as that of a counter must.
-    pub(super) fn untyped(&mut self, name: &str, help: &str, value: u64) {
-        let kind = match self.format {
-            Format::Text => "untyped",
-            Format::OpenMetrics => "unknown",
-        };
-        self.describe(name, kind, help);
-        self.samples(name, [(Labels::new(), value)]);
-    }
-
     /// The finished text.
     pub(super) fn finish(mut self) -> String {
         if self.format == Format::OpenMetrics {
@@ -158,7 +148,6 @@ mod tests {
             out.gauge("ready", "Whether it works", [(Labels::new(), 1)]);
             let labels = vec![("peer", "a\"\\\n"), ("direction", "tx")];
             out.counter("frames", "Frames", [(labels, 2)]);
-            out.untyped("old", "Old name of weft_frames_total", 2);
             out.finish()
         };
         let text = "# HELP weft_ready Whether it works
@@ -167,15 +156,11 @@ weft_ready 1
 # HELP weft_frames_total Frames
 # TYPE weft_frames_total counter
 weft_frames_total{peer=\"a\\\"\\\\\\n\",direction=\"tx\"} 2
-# HELP weft_old Old name of weft_frames_total
-# TYPE weft_old untyped
-weft_old 2
 ";
         assert_eq!(write(Format::Text), text);
         let openmetrics = text
             .replace("HELP weft_frames_total", "HELP weft_frames")
-            .replace("TYPE weft_frames_total", "TYPE weft_frames")
-            .replace("untyped", "unknown");
+            .replace("TYPE weft_frames_total", "TYPE weft_frames");
         assert_eq!(write(Format::OpenMetrics), openmetrics + "# EOF\n");
     }
 

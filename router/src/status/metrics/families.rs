@@ -206,18 +206,14 @@ fn links(out: &mut Exposition, status: &Status, all_peers: bool) {
         .iter()
         .filter_map(|peer| Some((labels(peer), rtt(peer.rtt_us?))));
     out.gauge("link_rtt_seconds", "Round-trip time to a peer", times);
-    let losses = || {
-        peers
-            .iter()
-            .filter_map(|peer| Some((labels(peer), peer.loss_percent?)))
-    };
+    let losses = peers
+        .iter()
+        .filter_map(|peer| Some((labels(peer), peer.loss_percent?)));
     out.gauge(
         "link_loss_ratio",
         "Share of recent probes that were lost",
-        losses().map(|(labels, percent)| (labels, f64::from(percent) / 100.0)),
+        losses.map(|(labels, percent)| (labels, f64::from(percent) / 100.0)),
     );
-    let help = "Old name of weft_link_loss_ratio, in percent";
-    out.gauge("link_loss_percent", help, losses());
     out.gauge(
         "link_mtu_bytes",
         "Largest pod packet that fits a link",
@@ -278,10 +274,6 @@ fn addresses(out: &mut Exposition, status: &Status) {
     out.counter("ipam_sent_messages", help, only(ipam.gossip_messages));
     let help = "IPAM bytes sent to peers";
     out.counter("ipam_sent_bytes", help, only(ipam.gossip_bytes));
-    let help = "Old name of weft_ipam_sent_messages_total";
-    out.untyped("ipam_gossip_messages", help, ipam.gossip_messages);
-    let help = "Old name of weft_ipam_sent_bytes_total";
-    out.untyped("ipam_gossip_bytes", help, ipam.gossip_bytes);
     let local = status.macs.iter().filter(|mac| mac.port == "local").count();
     out.gauge(
         "macs",
@@ -385,16 +377,12 @@ mod tests {
     }
 
     #[test]
-    fn loss_is_a_ratio_and_in_percent() {
+    fn loss_is_a_ratio() {
         let mut status = crate::status::sample::status();
         status.peers[1].loss_percent = Some(7);
         let text = text(&status);
         assert!(
             text.contains("\nweft_link_loss_ratio{peer=\"node-2\"} 0.07\n"),
-            "{text}"
-        );
-        assert!(
-            text.contains("\nweft_link_loss_percent{peer=\"node-2\"} 7\n"),
             "{text}"
         );
     }

@@ -421,7 +421,7 @@ fn has(status: &control::Status, kind: Trouble) -> bool {
     status.conditions.iter().any(|one| one.name == kind.name())
 }
 
-/// As after an update from weft 0.3.
+/// As for a pod that has started with `portmap`.
 #[test]
 #[ignore = "needs namespaces: .ci/full"]
 fn running_pod_gets_its_host_port() {

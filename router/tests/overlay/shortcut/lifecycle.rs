@@ -162,7 +162,7 @@ fn uninstalling_removes_it_and_keeps_other_filters() {
     }
 }
 
-/// These are the capabilities of the manifest, and then those of that of 0.3.0.
+/// These are the capabilities of the manifest, and then fewer.
 #[test]
 #[ignore = "needs root: .ci/run"]
 fn needs_only_cap_bpf_and_says_so() {

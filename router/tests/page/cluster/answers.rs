@@ -99,8 +99,9 @@ impl Cluster {
         let [client, server] = [from, to].map(|pod| namespace(&self.pods[pod].name).to_owned());
         let is_database = self.pods[to].name.contains("/postgres");
         let allowed = !is_database || client == server;
+        let place = format!("ingress of NetworkPolicy {server}/database-clients");
         let rule = format!(
-            "ingress of NetworkPolicy {server}/database-clients: {{from: [{{namespaceSelector: \
+            "{{from: [{{namespaceSelector: \
              {{matchLabels: {{kubernetes.io/metadata.name: \"{client}\"}}}}}}], ports: [{{protocol: \
              TCP, port: {}}}]}}",
             question.port
@@ -117,8 +118,12 @@ impl Cluster {
                     false => denial(&server),
                 },
             }),
-            remedies: if allowed { Vec::new() } else { vec![rule] },
-            rules: Vec::new(),
+            remedies: if allowed {
+                Vec::new()
+            } else {
+                vec![format!("{place}: {rule}")]
+            },
+            rules: Vec::from_iter((!allowed).then_some(control::AllowingRule { place, rule })),
             not_enforced: None,
             other_family: None,
         })

@@ -227,7 +227,6 @@ impl Mesh {
             kernel_port: entry.kernel_port,
             rtt: None,
             version: Some(entry.software.clone()),
-            can_remove: entry.access.is_some(),
             roaming: entry.roaming,
         })
     }

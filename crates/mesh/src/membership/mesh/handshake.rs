@@ -219,6 +219,7 @@ impl Mesh {
             self.send_credentials(conn);
         }
         let i_choose = self.core.me() < id;
+        // 0.4.0 offers broadcasts only to a neighbour that has sent an offer.
         self.core.send(conn, &Message::Offer(Vec::new()));
         Exchange::begin(&mut self.core, conn, i_choose, now);
     }

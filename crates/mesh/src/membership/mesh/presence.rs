@@ -265,7 +265,6 @@ impl Mesh {
             kernel_port: peer.entry.kernel_port,
             rtt: connection.and_then(|connection| connection.rtt),
             version: Some(peer.entry.software.clone()),
-            can_remove: peer.entry.access.is_some(),
             roaming: peer.entry.roaming,
         }
     }

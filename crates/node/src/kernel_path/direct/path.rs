@@ -548,7 +548,7 @@ impl DirectPath {
     }
 
     /// The peer's endpoint, if it is in one of its blocks and is to get probes. One without direct
-    /// routes, or of an earlier release, only has to learn that the routes end.
+    /// routes only has to learn that the routes end.
     fn endpoint(&self) -> Option<TestEndpoint> {
         let has = |address: IpAddr| self.facts.blocks.iter().any(|net| net.contains(&address));
         let endpoint = self.lookup.endpoint;

@@ -148,6 +148,7 @@ fn no_addresses() {
     status.ipam.ready = false;
     status.not_ready =
         vec!["no address can be allocated: the range is not divided among nodes yet".to_owned()];
+    status.not_ready_causes = vec![control::NotReady::NoAddress { condition: None }];
     status.overlay.bridge_addresses.clear();
     let expected = "\
 health     bad: no address can be allocated

@@ -267,15 +267,11 @@ fn fetched(bench: &mut Bench, conn: ConnId) -> Vec<(PeerId, u64)> {
 }
 
 #[test]
-fn large_broadcasts_are_offered_to_neighbours_that_take_offers() {
+fn large_broadcasts_are_offered() {
     let (mut bench, a, b) = three();
-    let old = bench.peer(&node(11, 1));
-    assert!(bench.messages(old).contains(&Message::Offer(vec![])));
-    bench.say(a, &Message::Offer(vec![]));
     bench.say(b, &large(20, 1, 9, 2000));
     let ids = vec![(id(20), 1)];
     assert_eq!(cargo(&mut bench, a), [Message::Offer(ids.clone())]);
-    assert_eq!(cargo(&mut bench, old), [large(20, 1, 8, 2000)]);
     // It is sent once, and only where it was offered.
     for conn in [a, a, b] {
         bench.say(conn, &Message::Fetch(ids.clone()));
@@ -325,7 +321,6 @@ fn an_offered_broadcast_is_fetched_from_the_next_neighbour_if_the_first_fails() 
 #[test]
 fn i6_offered_broadcasts_are_limited_in_size_and_time() {
     let (mut bench, a, b) = three();
-    bench.say(a, &Message::Offer(vec![]));
     for sequence in 1..=10 {
         bench.say(b, &large(20, sequence, 9, crate::MAX_GOSSIP));
     }

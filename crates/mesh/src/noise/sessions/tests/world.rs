@@ -43,7 +43,7 @@ pub(super) struct World {
     /// The delay and the loss in percent of all packets, instead of `fates`.
     pub(super) line: Option<(Duration, u64)>,
     pub(super) rng: SplitMix64,
-    /// A node that measures no round trips, like release 0.2.
+    /// A node that measures no round trips.
     pub(super) old: Option<usize>,
     pub(super) handshakes: Vec<Vec<u8>>,
     /// Number of encrypted datagrams that could not be decrypted, and that could.
