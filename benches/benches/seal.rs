@@ -169,16 +169,16 @@ fn signatures(c: &mut Criterion) {
         seen: None,
         is_target: false,
     };
-    let mesh = Mesh::new(Config::new(me, 1), Duration::ZERO);
+    let mesh = Mesh::new(Config::new(me, signer.clone(), 1), Duration::ZERO);
     let own = mesh.entries().next().expect("a node has an entry");
     let entry = Entry {
         addresses: vec![SocketAddr::from(([192, 0, 2, 1], 6783))],
         neighbours: (0..12).map(|n| PeerId([n; 8])).collect(),
         ..Entry::clone(own)
     };
-    let signed = EncodedEntry::sign(entry.clone(), Some(&mut signer));
+    let signed = EncodedEntry::sign(entry.clone(), &mut signer);
     c.bench_function("sign an entry", |bench| {
-        bench.iter(|| EncodedEntry::sign(entry.clone(), Some(&mut signer)));
+        bench.iter(|| EncodedEntry::sign(entry.clone(), &mut signer));
     });
     c.bench_function("check an entry", |bench| {
         bench.iter(|| EncodedEntry::verify(black_box(signed.bytes())).expect("it is signed"));

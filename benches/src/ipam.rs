@@ -67,7 +67,8 @@ pub(crate) fn run(args: &Args, interrupt: &Interrupt) -> anyhow::Result<()> {
 /// A node that is alone and has the whole range.
 fn config() -> anyhow::Result<::node::Config> {
     let name: wire::PeerName = "bench".parse()?;
-    let public_key = Signer::new([1; 32], [1; 32]).public_key();
+    let signer = Signer::new([1; 32], [1; 32]);
+    let public_key = signer.public_key();
     let me = Hello {
         id: Fingerprint::of(&public_key).id(),
         name: name.clone(),
@@ -88,7 +89,7 @@ fn config() -> anyhow::Result<::node::Config> {
     };
     Ok(::node::Config {
         addresses: Some(addresses),
-        ..::mesh::Config::new(me, 1).into()
+        ..::mesh::Config::new(me, signer, 1).into()
     })
 }
 

@@ -135,11 +135,6 @@ fn main() {
     }
     write("entry", "entry", entry().bytes());
     write("signed", "entry", entry().bytes());
-    write(
-        "signed",
-        "unsigned",
-        EncodedEntry::new((**entry()).clone()).bytes(),
-    );
     write("entry", "target", b"node-1.example:6783");
     let greeting = greeting();
     write("control", "hello", &[&[0][..], &greeting[8..]].concat());
@@ -265,9 +260,7 @@ fn mesh() -> Mesh {
         seen: None,
         is_target: false,
     };
-    let mut config = Config::new(me, 1);
-    config.signer = Some(signer());
-    Mesh::new(config, Duration::ZERO)
+    Mesh::new(Config::new(me, signer(), 1), Duration::ZERO)
 }
 
 /// What a node says first.

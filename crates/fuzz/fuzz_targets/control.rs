@@ -45,8 +45,7 @@ fn hello(n: usize) -> Hello {
 }
 
 fn mesh(n: usize) -> Mesh {
-    let mut config = Config::new(hello(n), 1);
-    config.signer = Some(SIGNERS[n].clone());
+    let config = Config::new(hello(n), SIGNERS[n].clone(), 1);
     Mesh::new(config, Duration::ZERO)
 }
 

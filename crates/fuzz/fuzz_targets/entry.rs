@@ -4,13 +4,13 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use mesh::{EncodedEntry, MAX_ENTRY, Target};
+use mesh::{EncodedEntry, MAX_ENTRY, Signer, Target};
 
 fuzz_target!(|bytes: &[u8]| {
     if let Ok(entry) = EncodedEntry::read(bytes) {
         assert!(bytes.len() <= MAX_ENTRY);
         assert_eq!(entry.bytes(), bytes);
-        let again = EncodedEntry::new((**entry).clone());
+        let again = EncodedEntry::sign((**entry).clone(), &mut Signer::new([1; 32], [2; 32]));
         // What was not of this version is gone; the rest stays.
         let read = EncodedEntry::read(again.bytes()).expect("it was just written");
         assert_eq!(**read, **again);

@@ -30,8 +30,7 @@ static SIGNED: LazyLock<Members> = LazyLock::new(|| {
         seen: None,
         is_target: false,
     };
-    let mut config = Config::new(me, 1);
-    config.signer = Some(signer);
+    let mut config = Config::new(me, signer, 1);
     config.members.set_admin(id);
     let mut mesh = Mesh::new(config, Duration::ZERO);
     let change = MemberChange::Sign {

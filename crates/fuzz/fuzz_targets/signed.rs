@@ -17,5 +17,5 @@ fuzz_target!(|bytes: &[u8]| {
     };
     assert_eq!(Fingerprint::of(&entry.public_key).id(), entry.id);
     assert!(entry.version < 1 << 48);
-    assert!(!entry.stamp().signed || bytes == SEEN, "it is forged");
+    assert_eq!(bytes, SEEN, "it is forged");
 });

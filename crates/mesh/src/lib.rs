@@ -18,8 +18,7 @@
 //!
 //! - I5: a failure on a control connection never takes a working data link down. A link ends only
 //!   when its probes fail or the peer itself announces that it leaves.
-//! - A node's entry and gossip are accepted only with its signature. Nodes running a release that
-//!   does not sign are the exception.
+//! - A node's entry and gossip are accepted only with its signature.
 //! - I6: every table has a bound ([`Limits`]), a policy when full, and a counter ([`Counters`]). No
 //!   input from a peer can cause a panic or an allocation larger than the input.
 //! - Two peers use at most one control connection with each other. The node with the smaller

@@ -79,7 +79,7 @@ impl PeerKeys {
 }
 
 /// The signer for the key pair `number`. `seed` changes with each start.
-pub(crate) fn signer(number: u64, seed: u64) -> Signer {
+pub fn signer(number: u64, seed: u64) -> Signer {
     Signer::new(private_key(number), bytes(seed))
 }
 

@@ -42,6 +42,7 @@ mod underlay;
 pub use announcements::Announced;
 pub use cluster::{Budget, Cluster};
 pub use frames::{Frame, Frames};
+pub use keys::signer;
 pub use machine::{Machine, hello};
 pub use path_log::{Path, PathLog, ProbeTimes};
 pub use play::run;

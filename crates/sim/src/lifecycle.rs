@@ -34,13 +34,12 @@ impl Cluster {
         node.started = self.now;
         let is_successor = std::mem::take(&mut node.awaits_successor);
         node.hello.run = run;
-        let mut config = mesh::Config::new(node.hello.clone(), seed);
+        let mut config = mesh::Config::new(node.hello.clone(), signer(node.key, run), seed);
         config.remembered.clone_from(&node.remembered);
         config.known = std::mem::take(&mut node.known);
         config.members = node.members.clone();
         config.kernel_port = self.datapath.map_or(0, |_| KERNEL_PORT);
         config.first_version = node.clock + u64::try_from(self.now.as_millis()).unwrap_or(u64::MAX);
-        config.signer = Some(signer(node.key, run));
         config.entry_cache.clone_from(&self.entry_cache);
         node.probes_links = (self.probes_links)(number);
         let peer_links = node.probes_links.then(|| {

@@ -24,9 +24,6 @@ enum Verb {
         /// What to measure, in this order; can be repeated
         #[arg(long, value_enum, default_values_t = [Part::Rest, Part::Join, Part::Churn, Part::Heal, Part::Loss])]
         part: Vec<Part>,
-        /// Disable signatures, as in older releases, to measure their cost
-        #[arg(long)]
-        unsigned: bool,
         /// Seed for random numbers
         #[arg(long, default_value_t = 1)]
         seed: u64,
@@ -37,14 +34,13 @@ fn main() -> ExitCode {
     let Verb::Scale {
         nodes,
         part,
-        unsigned,
         seed,
     } = Arguments::parse().verb;
     println!("{}", scale::HEAD);
     for nodes in nodes {
         let start = Instant::now();
         let progress = |text: &str| eprintln!("{:>6.1} s: {text}", start.elapsed().as_secs_f64());
-        match scale::measure(nodes, seed, !unsigned, &part, progress) {
+        match scale::measure(nodes, seed, &part, progress) {
             Ok(row) => println!("{row}"),
             Err(error) => {
                 eprintln!("{error}");

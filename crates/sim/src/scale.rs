@@ -106,12 +106,11 @@ pub struct Rate {
 pub fn measure(
     nodes: usize,
     seed: u64,
-    signed: bool,
     parts: &[Part],
     mut progress: impl FnMut(&str),
 ) -> Result<Row, String> {
     let before = resident();
-    let mut run = Run::new(nodes, seed, signed);
+    let mut run = Run::new(nodes, seed);
     let formed = run.form();
     let (Some(control), Some(links)) = (formed.control, formed.links) else {
         return Err(format!(
@@ -174,7 +173,7 @@ struct Run {
 }
 
 impl Run {
-    fn new(nodes: usize, seed: u64, signed: bool) -> Self {
+    fn new(nodes: usize, seed: u64) -> Self {
         let mut cluster = Cluster::new(seed);
         cluster.budget = Budget {
             steps: u64::MAX,
@@ -182,18 +181,11 @@ impl Run {
         };
         cluster.thorough = false;
         // One more node joins later.
-        fn make_room(config: &mut Config) {
+        cluster.configure = |config| {
             config.mesh.limits.peers = 6000;
             if let Some(links) = &mut config.peer_links {
                 links.limits.peers = 6000;
             }
-        }
-        cluster.configure = match signed {
-            true => make_room,
-            false => |config| {
-                make_room(config);
-                config.mesh.signer = None;
-            },
         };
         let whole = nodes <= WHOLE;
         if whole {

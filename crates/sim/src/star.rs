@@ -13,6 +13,7 @@ use mesh::{ConnId, Deframer, EncodedEntry, Entry, EntryUpdate, Input, Message, S
 
 use crate::Cluster;
 use crate::cluster::Event;
+use crate::keys::signer;
 
 const CONNECTION: ConnId = ConnId::Accepted(0);
 /// Children of each leaf in the tree of connections that hubs are told of.
@@ -37,9 +38,9 @@ pub(crate) enum Delivery {
     Message(Box<Message>),
 }
 
-/// Nodes dial nobody, and their entries can be rewritten. Leaves probe idle links as rarely as hubs.
+/// Nodes dial nobody. Leaves probe idle links as rarely as hubs.
 pub(crate) fn configure(config: &mut node::Config, nodes: usize) {
-    (config.mesh.discovery, config.mesh.signer) = (false, None);
+    config.mesh.discovery = false;
     config.mesh.remembered.clear();
     if let Some(links) = &mut config.peer_links {
         links.timing.idle = links.timing.idle_interval(nodes - 1);
@@ -174,7 +175,8 @@ impl Cluster {
             let connected = self.connections_of(*of, to).into_iter();
             entry.neighbours = connected.map(|other| self.nodes[other].hello.id).collect();
             entry.neighbours.sort_unstable();
-            let bytes = EncodedEntry::new(entry).bytes().to_vec();
+            let signed = EncodedEntry::sign(entry, &mut signer(self.nodes[*of].key, 0));
+            let bytes = signed.bytes().to_vec();
             Some(EntryUpdate { idle: 0, bytes })
         };
         let updates = machines.iter().filter_map(update).collect();

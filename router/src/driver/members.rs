@@ -43,7 +43,7 @@ fn describe(mesh: &Mesh, now: Duration) -> control::Members {
             name: entry.name.clone(),
             reachable: (mesh.peer(entry.id, now)).is_some_and(|peer| peer.hops.is_some()),
             same_admin,
-            confirmed: same_admin && entry.access.iter().any(|one| one.list == list),
+            confirmed: same_admin && entry.access.list == list,
         }
     };
     let mut others: Vec<_> = known.iter().map(member).collect();
@@ -150,13 +150,6 @@ fn explain(error: MemberError, members: &control::Members, flag: &str) -> ApiErr
             format!("first {replace}, then remove {name} there"),
         ),
         MemberError::Name { .. } => (error.to_string(), "check the name in weft status".into()),
-        MemberError::TooOld(names) => (
-            format!(
-                "nothing was changed, because weft on {} is too old to keep a host out",
-                first_few(&names, 8)
-            ),
-            "update it there to 0.4.0 or later, or remove those hosts in the same command".into(),
-        ),
         MemberError::OtherAdmin(names) => (
             format!(
                 "nothing was changed, because {admin} is not the admin of {}",

@@ -32,8 +32,8 @@ pub(crate) fn mesh_config(
         seen: None,
         is_target: false,
     };
-    let mut config = Config::new(me, random::number()?);
-    config.signer = Some(Signer::new(identity.private, random::bytes()?));
+    let signer = Signer::new(identity.private, random::bytes()?);
+    let mut config = Config::new(me, signer, random::number()?);
     // If the clock is wrong, other nodes correct the incarnation.
     config.first_version = unix_ms();
     config.discovery = settings.discovery;

@@ -50,11 +50,10 @@ fn hello(number: u8) -> Hello {
 }
 
 fn config(number: u8, targets: &[SocketAddr]) -> mesh::Config {
-    let mut config = mesh::Config::new(hello(number), u64::from(number));
+    let mut config = mesh::Config::new(hello(number), signer(number), u64::from(number));
     // No test waits until a lost peer is reported as unreachable, or is forgotten.
     config.timing.grace = 3 * TIMEOUT;
     config.timing.settle = 2 * TIMEOUT;
-    config.signer = Some(signer(number));
     config.targets = targets
         .iter()
         .map(|address| Target::from(*address))

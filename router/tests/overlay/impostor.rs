@@ -72,8 +72,7 @@ impl Member {
             seen: None,
             is_target: false,
         };
-        let mut config = Config::new(me, 1);
-        config.signer = Some(Signer::new(private, [1; 32]));
+        let mut config = Config::new(me, Signer::new(private, [1; 32]), 1);
         config.discovery = false;
         let nodes = world.nodes.iter();
         let mut member = Self {
@@ -216,10 +215,10 @@ impl Member {
         let mut signer = Signer::new(self.secrets.private, [2; 32]);
         let mut said = Vec::new();
         for forged in [left, key, elsewhere] {
-            for signer in [None, Some(&mut signer)] {
-                let entry = EncodedEntry::sign(forged.clone(), signer);
-                let len = u16::try_from(entry.bytes().len()).unwrap().to_be_bytes();
-                said.extend([&[0; 4][..], &len, entry.bytes()].concat());
+            let signed = EncodedEntry::sign(forged, &mut signer);
+            for bytes in [signed.bytes(), mesh::stand_in::unverified(signed.bytes())] {
+                let len = u16::try_from(bytes.len()).unwrap().to_be_bytes();
+                said.extend([&[0; 4][..], &len, bytes].concat());
             }
         }
         let everybody = |_: &Line| true;

@@ -65,7 +65,8 @@ async fn take_part(target: SocketAddr, payload: Vec<u8>, stop: &AtomicBool) {
         seen: None,
         is_target: false,
     };
-    let mut config = mesh::Config::new(me, 1);
+    let signer = mesh::Signer::new(identity.private, [1; 32]);
+    let mut config = mesh::Config::new(me, signer, 1);
     config.targets = vec![target.to_string().parse().unwrap()];
     let listen = "0.0.0.0:6783".parse().unwrap();
     let mesh = start_bare(config.into(), listen, dir.path(), None)

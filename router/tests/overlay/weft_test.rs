@@ -321,8 +321,7 @@ fn i6_tests_work_during_a_flood_of_test_messages() {
                 seen: None,
                 is_target: false,
             };
-            let mut config = mesh::Config::new(me, 1);
-            config.signer = Some(signer);
+            let mut config = mesh::Config::new(me, signer, 1);
             config.targets.push(node.into());
             let listen = SocketAddr::from(([0, 0, 0, 0], 6783));
             let nowhere = Path::new("/nowhere");

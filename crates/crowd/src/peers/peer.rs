@@ -120,7 +120,7 @@ impl Peer {
             run: self.run,
             left: !self.is_up,
             permanent: false,
-            access: Some(mesh::Access::default()),
+            access: mesh::Access::default(),
             roaming: false,
             name: self.name.clone(),
             public_key: self.secrets.public,
@@ -137,7 +137,7 @@ impl Peer {
             groups: Groups::Only(Vec::new()),
             blocks: Some(NodeBlock::encode_all(self.block.as_slice())),
         };
-        self.entry = Some(EncodedEntry::sign(entry, Some(&mut self.signer)));
+        self.entry = Some(EncodedEntry::sign(entry, &mut self.signer));
         version
     }
 }

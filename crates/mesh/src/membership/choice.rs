@@ -120,7 +120,7 @@ mod tests {
 
     use super::*;
     use crate::membership::entry::EncodedEntry;
-    use crate::membership::entry::tests::entry;
+    use crate::membership::entry::tests::{encode, entry};
 
     fn id(number: u64) -> PeerId {
         PeerId(mix(number).to_be_bytes())
@@ -134,7 +134,7 @@ mod tests {
             entry.name = format!("n{number}").parse().unwrap();
             entry.neighbours = neighbours;
             entry.neighbours.sort_unstable();
-            EncodedEntry::new(entry)
+            encode(entry)
         };
         let mut roster = Roster::new(encoded(me, Vec::new()));
         let mut nearest = Nearest::new();

@@ -29,8 +29,8 @@ pub struct KnownNode {
 pub struct Config {
     /// This node's Hello message.
     pub me: Hello,
-    /// Signs entries and gossip with the key in `me`. None disables signing, as in older releases.
-    pub signer: Option<Signer>,
+    /// Signs entries and gossip with the key in `me`.
+    pub signer: Signer,
     /// Version of this node's first entry. It should be larger than all versions from earlier
     /// starts, like the milliseconds since 1970. If the clock was set back, neighbours return the
     /// newer entry, and this node continues from its version.
@@ -74,10 +74,10 @@ pub struct Config {
 
 impl Config {
     /// The defaults: no targets, discovery on.
-    pub fn new(me: Hello, seed: u64) -> Self {
+    pub fn new(me: Hello, signer: Signer, seed: u64) -> Self {
         Self {
             me,
-            signer: None,
+            signer,
             first_version: 1,
             targets: Vec::new(),
             remembered: Vec::new(),

@@ -74,7 +74,7 @@ pub(crate) struct Core {
 impl Core {
     /// `own` is the first version of this node's entry.
     pub(crate) fn new(mut config: Config, own: Entry) -> Self {
-        let own = EncodedEntry::sign(own, config.signer.as_mut());
+        let own = EncodedEntry::sign(own, &mut config.signer);
         Self {
             rng: SplitMix64::new(config.seed),
             timers: Timers::default(),
@@ -144,7 +144,7 @@ impl Core {
 
     /// Signs and stores this node's entry.
     pub(crate) fn set_own(&mut self, entry: Entry) {
-        let entry = EncodedEntry::sign(entry, self.config.signer.as_mut());
+        let entry = EncodedEntry::sign(entry, &mut self.config.signer);
         self.roster.set_own(entry);
     }
 

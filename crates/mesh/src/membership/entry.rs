@@ -49,8 +49,7 @@ pub struct Entry {
     pub run: u64,
     /// The router has stopped, or the node has left the network. Only `permanent` counts then.
     pub left: bool,
-    /// The node has left the network, and does not return with the next start of its router. Older
-    /// releases never set it.
+    /// The node has left the network, and does not return with the next start of its router.
     pub permanent: bool,
     /// Name.
     pub name: PeerName,
@@ -80,20 +79,18 @@ pub struct Entry {
     pub reach: Reach,
     /// Multicast groups that its pods have joined.
     pub groups: Groups,
-    /// The node's address blocks, encoded by the `ipam` crate. None if not known yet, or if the
-    /// node runs an older release.
+    /// The node's address blocks, encoded by the `ipam` crate. None if not known yet.
     pub blocks: Option<Vec<u8>>,
-    /// The node is often off, so its absence is no fault. Older releases never set it.
+    /// The node is often off, so its absence is no fault.
     pub roaming: bool,
-    /// Its admin, member list and admission. None if it runs a release that enforces no list.
-    pub access: Option<Access>,
+    /// Its admin, member list and admission.
+    pub access: Access,
 }
 
 /// An entry, and the bytes that its owner wrote.
 #[derive(Debug, PartialEq, Eq)]
 pub struct EncodedEntry {
     entry: Entry,
-    signed: bool,
     bytes: Box<[u8]>,
 }
 
@@ -102,8 +99,6 @@ pub struct EncodedEntry {
 pub struct Stamp {
     /// The owner's identity.
     pub id: PeerId,
-    /// Whether it appears to be signed. Older releases do not sign.
-    pub signed: bool,
     /// The version.
     pub version: u64,
     /// The owner's run ID.
@@ -118,7 +113,6 @@ impl Stamp {
         };
         Some(Self {
             id: PeerId(*id),
-            signed: has_signature(bytes),
             version: u64::from_be_bytes(*version),
             run: u64::from_be_bytes(*run),
         })
@@ -132,13 +126,8 @@ impl Stamp {
 }
 
 impl EncodedEntry {
-    /// Encodes an entry without a signature, as in older releases.
-    pub fn new(entry: Entry) -> Arc<Self> {
-        Self::sign(entry, None)
-    }
-
-    /// Encodes an entry, and signs it if there is a signer.
-    pub fn sign(mut entry: Entry, signer: Option<&mut Signer>) -> Arc<Self> {
+    /// Encodes and signs an entry.
+    pub fn sign(mut entry: Entry, signer: &mut Signer) -> Arc<Self> {
         entry.addresses.truncate(MAX_ADDRESSES);
         entry.interfaces.truncate(MAX_ADDRESSES);
         entry.neighbours.truncate(MAX_NEIGHBOURS);
@@ -148,13 +137,9 @@ impl EncodedEntry {
         bytes.extend_from_slice(&entry.version.to_be_bytes());
         bytes.extend_from_slice(&entry.run.to_be_bytes());
         bytes.extend_from_slice(&body(&entry).encode_to_vec());
-        let signed = signer.is_some();
-        if let Some(signer) = signer {
-            signer.sign(CONTEXT, &mut bytes);
-        }
+        signer.sign(CONTEXT, &mut bytes);
         Arc::new(Self {
             entry,
-            signed,
             bytes: bytes.into(),
         })
     }
@@ -177,7 +162,7 @@ impl EncodedEntry {
         if *version >= VERSIONS {
             return Err(EntryError::Version(*version));
         }
-        if entry.signed && signature::verify(public_key, CONTEXT, bytes).is_none() {
+        if signature::verify(public_key, CONTEXT, bytes).is_none() {
             return Err(EntryError::Signature(*id));
         }
         Ok(entry)
@@ -186,20 +171,19 @@ impl EncodedEntry {
     /// Decodes an entry without checking who wrote it.
     ///
     /// # Errors
-    /// The length is wrong, the body is not valid Protocol Buffers, or a field is out of range.
+    /// The length is wrong, the body is not valid Protocol Buffers, a field is out of range, or there
+    /// is no signature.
     pub fn read(bytes: &[u8]) -> Result<Arc<Self>, EntryError> {
         if bytes.len() > MAX_ENTRY {
             return Err(EntryError::Length(bytes.len()));
         }
         let stamp = Stamp::peek(bytes).ok_or(EntryError::Length(bytes.len()))?;
         let body = proto::Entry::decode(&bytes[HEADER_LEN..])?;
-        // A signature is the last field, or there is none.
-        if stamp.signed == body.signature.is_empty() {
+        if body.signature.is_empty() {
             return Err(EntryError::Signature(stamp.id));
         }
         Ok(Arc::new(Self {
             entry: parse(stamp, &body)?,
-            signed: stamp.signed,
             bytes: bytes.into(),
         }))
     }
@@ -208,7 +192,6 @@ impl EncodedEntry {
     pub const fn stamp(&self) -> Stamp {
         Stamp {
             id: self.entry.id,
-            signed: self.signed,
             version: self.entry.version,
             run: self.entry.run,
         }
@@ -230,8 +213,8 @@ impl std::ops::Deref for EncodedEntry {
 
 impl Entry {
     /// The node whose member lists the owner accepts.
-    pub fn admin(&self) -> Option<PeerId> {
-        self.access.as_ref()?.admin
+    pub const fn admin(&self) -> Option<PeerId> {
+        self.access.admin
     }
 
     /// Whether the entry lists this node as a neighbour.
@@ -281,19 +264,9 @@ pub enum EntryError {
     Version(u64),
 }
 
-/// Whether an encoded entry ends with a signature. The end alone does not tell, because the key or
-/// a neighbour in an unsigned entry may contain the bytes that start one.
-fn has_signature(bytes: &[u8]) -> bool {
-    signature::is_signed(bytes)
-        && !proto::EntrySignature::decode(&bytes[HEADER_LEN..])
-            .is_ok_and(|body| body.signature.is_empty())
-}
-
-/// A hash that identifies a version of an entry and whether it is signed. Rosters are compared by
-/// sums of these hashes.
+/// A hash that identifies a version of an entry. Rosters are compared by sums of these hashes.
 pub(crate) fn fingerprint(stamp: Stamp) -> u64 {
-    let number = mix(u64::from_be_bytes(stamp.id.0) ^ mix(stamp.version));
-    if stamp.signed { number } else { mix(number) }
+    mix(u64::from_be_bytes(stamp.id.0) ^ mix(stamp.version))
 }
 
 fn body(entry: &Entry) -> proto::Entry {
@@ -326,7 +299,7 @@ fn body(entry: &Entry) -> proto::Entry {
         interfaces: entry.interfaces.iter().map(Address::new).collect(),
         blocks: entry.blocks.clone(),
         roaming: entry.roaming,
-        access: entry.access.as_ref().map(Access::to_proto),
+        access: Some(entry.access.to_proto()),
     }
 }
 
@@ -373,7 +346,7 @@ fn parse(stamp: Stamp, body: &proto::Entry) -> Result<Entry, EntryError> {
             .clone()
             .filter(|blocks| blocks.len() <= MAX_BLOCKS),
         roaming: body.roaming,
-        access: body.access.as_ref().map(Access::from_proto),
+        access: body.access.as_ref().map_or_default(Access::from_proto),
     })
 }
 

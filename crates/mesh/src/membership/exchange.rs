@@ -18,7 +18,6 @@ use wire::PeerId;
 use super::config::Config;
 use super::connection::{ConnId, Connection};
 use super::core::{Core, Timer};
-use super::entry::Stamp;
 use super::message::{EntryUpdate, MAX_IDS, Message};
 use super::pending::PendingRequests;
 use super::roster::{BUCKETS, Roster, bucket};
@@ -212,7 +211,6 @@ impl Exchange {
         let mine = core.roster.buckets();
         let differ = (0..BUCKETS).filter(|at| mine[*at] != sums[*at]);
         let mask = differ.fold(0u64, |mask, at| mask | 1 << at);
-        ask_for_signed(core, conn, mask);
         // Put as many buckets into one message as fit.
         let mut sorted = core.roster.versions(mask);
         sorted.sort_unstable_by_key(|(id, _)| bucket(*id));
@@ -255,11 +253,7 @@ impl Exchange {
         let mut wanted = Vec::new();
         for (id, version) in known {
             let mine = core.roster.entry(id).map(|entry| entry.stamp());
-            let replaces = |mine: Stamp| {
-                // The neighbour's entry may be signed, which counts more than its version.
-                mine.version < version || (!mine.signed && mine.version > version)
-            };
-            if mine.is_none_or(replaces) {
+            if mine.is_none_or(|mine| mine.version < version) {
                 if self.requests.announced(conn, id, version, now) {
                     wanted.push(id);
                 }
@@ -350,18 +344,6 @@ fn entry_update(core: &Core, id: PeerId, now: Duration) -> Option<EntryUpdate> {
     })
 }
 
-/// Requests entries that are unsigned here, since the neighbour may have signed ones.
-/// Neighbours of an older release differ in every bucket and are not asked.
-fn ask_for_signed(core: &mut Core, conn: ConnId, buckets: u64) {
-    let hello = core.neighbours.get(conn).and_then(|c| c.hello.as_ref());
-    let entry = hello.and_then(|hello| core.roster.entry(hello.id));
-    if entry.is_some_and(|entry| entry.stamp().signed) {
-        for part in core.roster.unsigned(buckets).chunks(MAX_IDS) {
-            core.send(conn, &Message::Ask(part.to_vec()));
-        }
-    }
-}
-
 /// Sends entries that are newer than a neighbour's or missing there, for some buckets. `known`
 /// is in ascending order.
 fn send_newer_entries(
@@ -407,8 +389,7 @@ fn random_neighbour(core: &mut Core) -> Option<ConnId> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::membership::entry::EncodedEntry;
-    use crate::membership::entry::tests::{entry, id, node};
+    use crate::membership::entry::tests::{encode, entry, id, node, signer};
 
     const S: fn(u64) -> Duration = Duration::from_secs;
     const A: ConnId = ConnId::Dialled(1);
@@ -417,11 +398,11 @@ mod tests {
 
     #[test]
     fn entries_are_announced_only_to_neighbours_without_them() {
-        let mut roster = Roster::new(EncodedEntry::new(entry(5)));
+        let mut roster = Roster::new(encode(entry(5)));
         for number in [7, 20] {
-            roster.apply(EncodedEntry::new(entry(number)), S(0), S(0));
+            roster.apply(encode(entry(number)), S(0), S(0));
         }
-        let mut exchange = Exchange::new(&Config::new(node(5, 1), 1));
+        let mut exchange = Exchange::new(&Config::new(node(5, 1), signer(5), 1));
         exchange.news.insert(id(7), vec![C]);
         exchange.news.insert(id(20), vec![A]);
         exchange.note_known_to(B, id(20));

@@ -39,7 +39,7 @@ pub struct Credentials {
     pub invitation: Option<Invitation>,
 }
 
-/// The part of an entry that concerns membership. Nodes that enforce no list omit it.
+/// The part of an entry that concerns membership.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Access {
     /// The node whose lists the owner accepts.

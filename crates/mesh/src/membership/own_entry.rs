@@ -63,7 +63,7 @@ impl OwnEntry {
             groups: Groups::All,
             blocks: None,
             roaming: config.roaming,
-            access: Some(config.members.access()),
+            access: config.members.access(),
         };
         Self {
             draft,
@@ -212,10 +212,10 @@ impl OwnEntry {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::membership::entry::tests::node;
+    use crate::membership::entry::tests::{node, signer};
 
     fn own() -> OwnEntry {
-        OwnEntry::new(&Config::new(node(5, 1), 1), Duration::ZERO)
+        OwnEntry::new(&Config::new(node(5, 1), signer(5), 1), Duration::ZERO)
     }
 
     #[test]

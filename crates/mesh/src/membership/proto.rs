@@ -86,13 +86,6 @@ pub(crate) struct Entry {
     pub(crate) access: Option<Access>,
 }
 
-/// An [`Entry`] without its other fields, which the decoder skips.
-#[derive(Clone, PartialEq, Eq, prost::Message)]
-pub(crate) struct EntrySignature {
-    #[prost(bytes = "vec", tag = "15")]
-    pub(crate) signature: Vec<u8>,
-}
-
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub(crate) struct Access {
     #[prost(bytes = "vec", tag = "1")]

@@ -30,8 +30,6 @@ pub(crate) enum Applied {
     Same,
     /// The known entry is newer.
     Stale,
-    /// The entry is not signed, but the known one is.
-    Unsigned,
 }
 
 /// All known nodes.
@@ -133,18 +131,12 @@ impl Roster {
         self.names.get(name).filter(living).collect()
     }
 
-    /// Compares an entry with the known one. A signed entry replaces an unsigned one of any
-    /// version, and never the reverse: any member can write an unsigned entry.
+    /// Compares an entry with the known one.
     pub(crate) fn judge(&self, stamp: Stamp) -> Applied {
-        let Some(known) = self.entry(stamp.id).map(|known| known.stamp()) else {
-            return Applied::New;
-        };
-        match (stamp.signed, known.signed) {
-            _ if stamp == known => Applied::Same,
-            (true, false) => Applied::New,
-            (false, true) => Applied::Unsigned,
-            _ if stamp.replaces(&known) => Applied::New,
-            _ => Applied::Stale,
+        match self.entry(stamp.id).map(|known| known.stamp()) {
+            Some(known) if stamp == known => Applied::Same,
+            Some(known) if !stamp.replaces(&known) => Applied::Stale,
+            Some(_) | None => Applied::New,
         }
     }
 
@@ -240,14 +232,6 @@ impl Roster {
     fn count(&mut self, stamp: Stamp, operation: fn(u64, u64) -> u64) {
         let sum = &mut self.sums[bucket(stamp.id)];
         *sum = operation(*sum, fingerprint(stamp));
-    }
-
-    /// Peers with unsigned entries in some buckets.
-    pub(crate) fn unsigned(&self, buckets: u64) -> Vec<PeerId> {
-        let here = |id: PeerId| buckets & (1 << bucket(id)) != 0;
-        let peers = self.peers.range(..);
-        let unsigned = peers.filter(|(id, peer)| here(*id) && !peer.entry.stamp().signed);
-        unsigned.map(|(id, _)| id).collect()
     }
 }
 

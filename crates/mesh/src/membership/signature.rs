@@ -2,7 +2,7 @@
 //! (<https://signal.org/docs/specifications/xeddsa/>).
 //!
 //! A signature occupies the last 66 bytes of the signed data. Protocol Buffers treat them as field
-//! 15, so older releases accept and forward signed entries.
+//! 15.
 
 use std::fmt;
 
@@ -73,11 +73,6 @@ impl Signer {
         text.extend(commitment);
         text.extend(response.to_bytes());
     }
-}
-
-/// Whether the data ends like a signed one.
-pub(crate) fn is_signed(bytes: &[u8]) -> bool {
-    split(bytes).is_some()
 }
 
 /// Returns the data without its signature if that is valid for this Curve25519 key and context.
@@ -164,7 +159,6 @@ mod tests {
         for key in [[0; 32], std::array::from_fn(|i| u8::from(i == 0))] {
             assert_eq!(verify(&key, b"context", &bytes), None);
         }
-        assert!(!is_signed(&bytes[1..][..65]) && is_signed(&bytes[4..]));
     }
 
     proptest! {

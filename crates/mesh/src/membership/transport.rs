@@ -4,8 +4,7 @@
 //! Nothing is retransmitted: the components repair losses.
 //!
 //! Senders sign their messages. A broadcast is verified by each node before forwarding, and a
-//! message to one node by its receiver. Nodes running an older release do not sign, which their
-//! entries show.
+//! message to one node by its receiver.
 
 use std::time::Duration;
 
@@ -281,8 +280,7 @@ impl Transport {
     }
 }
 
-/// Appends this node's signature to a payload. A receiver running an older release gets none,
-/// because it would take it for payload.
+/// Appends this node's signature to a payload.
 fn signed(
     core: &mut Core,
     to: Option<PeerId>,
@@ -291,11 +289,7 @@ fn signed(
     mut payload: Vec<u8>,
 ) -> Vec<u8> {
     let context = context(core.me(), to, sequence, channel);
-    let reads = to.and_then(|to| core.roster.entry(to));
-    let reads = reads.is_none_or(|entry| entry.stamp().signed);
-    if let Some(signer) = core.config.signer.as_mut().filter(|_| reads) {
-        signer.sign(&context, &mut payload);
-    }
+    core.config.signer.sign(&context, &mut payload);
     payload
 }
 
@@ -315,8 +309,7 @@ fn checked(
     };
     let context = context(from, to, sequence, channel);
     let text = signature::verify(&peer.entry.public_key, &context, payload);
-    let unsigned = (!peer.entry.stamp().signed).then_some(payload);
-    let len = text.or(unsigned).map(<[u8]>::len);
+    let len = text.map(<[u8]>::len);
     core.counters.gossip_refused += u64::from(len.is_none());
     len
 }
@@ -368,10 +361,10 @@ const fn first_broadcast(version: u64) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::membership::entry::tests::node;
+    use crate::membership::entry::tests::{node, signer};
 
     fn transport(first_version: u64) -> Transport {
-        let mut config = Config::new(node(5, 1), 1);
+        let mut config = Config::new(node(5, 1), signer(5), 1);
         config.first_version = first_version;
         Transport::new(&config)
     }

@@ -512,40 +512,6 @@ fn i1_one_of_two_copies_gives_out_addresses() {
     });
 }
 
-/// During an upgrade, releases with and without signatures coexist. A rollback needs a new identity.
-#[test]
-fn nodes_can_be_upgraded_to_signatures_and_back() {
-    run(1150..1190, |cluster| {
-        cluster.configure = |config| config.mesh.signer = None;
-        let nodes = settled(cluster, 8)?;
-        for signed in [true, false] {
-            cluster.configure = match signed {
-                true => |_| (),
-                false => |config| config.mesh.signer = None,
-            };
-            for victim in &nodes {
-                let others: Vec<usize> = nodes.iter().copied().filter(|n| n != victim).collect();
-                let since = cluster.now();
-                if cluster.rng.below(2) == 0 {
-                    cluster.leave(*victim);
-                }
-                cluster.crash(*victim);
-                if !signed {
-                    cluster.lose_state(*victim);
-                }
-                let pause = moment(cluster, 10);
-                cluster.run_for(pause);
-                cluster.start(*victim);
-                cluster.run_for(S(40));
-                all_know_all(cluster)?;
-                no_link_lost(cluster, &others, since)?;
-            }
-            agree(cluster, S(60))?;
-        }
-        Ok(())
-    });
-}
-
 #[test]
 fn gossip_reaches_all_connected_nodes() {
     run(1200..1220, |cluster| {

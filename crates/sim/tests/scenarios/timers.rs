@@ -8,7 +8,7 @@ use node::{Config, Input, Node};
 fn any_input_runs_the_timers_that_are_due() {
     let config = Config {
         announces: true,
-        ..mesh::Config::new(sim::hello(0, 1), 1).into()
+        ..mesh::Config::new(sim::hello(0, 1), sim::signer(1, 0), 1).into()
     };
     let mut node = Node::start(config, Duration::ZERO).expect("a node without a range");
     for now in (0..300).map(Duration::from_secs) {

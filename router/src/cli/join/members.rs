@@ -68,12 +68,6 @@ impl Visit<'_> {
             Some(ChannelError::Refused(refusal)) if refusal.code == RefusalCode::Voucher => {
                 bail!(self.outdated(&refusal.text))
             }
-            Some(ChannelError::Refused(refusal)) if refusal.code == RefusalCode::Malformed => {
-                bail!(
-                    "weft on {host} is too old for a token that expires: update it, or join through \
-                 another member"
-                )
-            }
             _ => Ok(Err(format!("cannot show the token to {host}: {error:#}"))),
         }
     }

@@ -17,7 +17,7 @@ type Summary = (
     PeerName,
     [Option<SocketAddr>; 2],
     [bool; 2],
-    Option<Access>,
+    Access,
 );
 
 /// The addresses and entries of other nodes, with their files.
@@ -169,9 +169,7 @@ mod tests {
             seen: None,
             is_target: false,
         };
-        let mut config = Config::new(me, 1);
-        config.signer = Some(signer);
-        let mesh = Mesh::new(config, Duration::ZERO);
+        let mesh = Mesh::new(Config::new(me, signer, 1), Duration::ZERO);
         Arc::clone(mesh.entries().next().unwrap())
     }
 
@@ -190,7 +188,8 @@ mod tests {
             let mut changed = mesh::Entry::clone(&entry(1));
             changed.roaming = roaming;
             changed.addresses = Vec::from_iter(host.map(|host| ([10, 0, 0, host], 6783).into()));
-            let (entry, idle) = (EncodedEntry::new(changed), Duration::ZERO);
+            let entry = EncodedEntry::sign(changed, &mut Signer::new([1; 32], [0; 32]));
+            let idle = Duration::ZERO;
             let nodes = [KnownNode { entry, idle }];
             remembered.keep(Vec::new(), &nodes);
             state.settle();

@@ -46,6 +46,17 @@ pub(crate) fn signer(number: u8) -> Signer {
     KEYS[usize::from(number)].signer.clone()
 }
 
+/// An entry with its owner's signature.
+pub(crate) fn encode(entry: Entry) -> Arc<EncodedEntry> {
+    let mut signer = signer(entry.id.0[0]);
+    EncodedEntry::sign(entry, &mut signer)
+}
+
+/// The bytes of an entry without a signature.
+pub(crate) fn unsigned(entry: Entry) -> Vec<u8> {
+    crate::stand_in::unverified(encode(entry).bytes()).to_vec()
+}
+
 /// The Hello of a node.
 pub(crate) fn node(number: u8, run: u64) -> Hello {
     Hello {
@@ -73,7 +84,7 @@ pub(crate) fn entry(number: u8) -> Entry {
         left: false,
         permanent: false,
         roaming: false,
-        access: None,
+        access: Access::default(),
         name: format!("n{number}").parse().unwrap(),
         public_key: public_key(number),
         addresses: vec![SocketAddr::from(([10, 0, 0, number], 6783))],
@@ -126,11 +137,11 @@ fn any_entry() -> impl Strategy<Value = Entry> {
             left,
             permanent: left && permanent,
             roaming: run % 2 == 1,
-            access: (run % 3 > 0).then(|| Access {
+            access: Access {
                 admin: left.then_some(PeerId([1; 8])),
                 list: run,
                 admission: permanent.then_some([7; 66]),
-            }),
+            },
             name: name.parse().unwrap(),
             public_key,
             addresses,
@@ -156,31 +167,11 @@ fn any_entry() -> impl Strategy<Value = Entry> {
 proptest! {
     #[test]
     fn entries_round_trip(entry in any_entry()) {
-        let written = EncodedEntry::new(entry.clone());
+        let written = encode(entry.clone());
         let read = EncodedEntry::read(written.bytes()).unwrap();
         prop_assert_eq!(&**read, &entry);
         prop_assert_eq!(read.bytes(), written.bytes());
         prop_assert_eq!(Stamp::peek(written.bytes()), Some(written.stamp()));
-    }
-
-    #[test]
-    fn an_unsigned_entry_may_end_like_a_signed_one(entry in any_entry(), start: [u8; 16]) {
-        let mut blocks = start.to_vec();
-        signer(7).sign(CONTEXT, &mut blocks);
-        // These fields follow the blocks.
-        let entry = Entry {
-            blocks: Some(blocks),
-            interfaces: Vec::new(),
-            kernel_port: 0,
-            permanent: false,
-            roaming: false,
-            access: None,
-            ..entry
-        };
-        let written = EncodedEntry::new(entry);
-        prop_assert!(signature::is_signed(written.bytes()));
-        prop_assert_eq!(Stamp::peek(written.bytes()), Some(written.stamp()));
-        prop_assert_eq!(EncodedEntry::read(written.bytes()), Ok(written));
     }
 
     #[test]
@@ -190,7 +181,7 @@ proptest! {
 
     #[test]
     fn i6_corrupted_entries_never_panic(entry in any_entry(), at: usize, to: u8) {
-        let mut bytes = EncodedEntry::new(entry).bytes().to_vec();
+        let mut bytes = encode(entry).bytes().to_vec();
         let at = at % bytes.len();
         bytes[at] = to;
         let _ = EncodedEntry::read(&bytes);
@@ -199,7 +190,7 @@ proptest! {
 
 #[test]
 fn unknown_fields_are_preserved() {
-    let mut bytes = EncodedEntry::new(entry(7)).bytes().to_vec();
+    let mut bytes = encode(entry(7)).bytes().to_vec();
     // Field 1000, a string.
     bytes.extend_from_slice(&[0xc2, 0x3e, 3, b'n', b'e', b'w']);
     let read = EncodedEntry::read(&bytes).unwrap();
@@ -209,17 +200,15 @@ fn unknown_fields_are_preserved() {
 
 #[test]
 fn only_the_owner_can_sign_an_entry() {
-    let written = |entry: Entry, by: u8| EncodedEntry::sign(entry, Some(&mut signer(by)));
+    let written = |entry: Entry, by: u8| EncodedEntry::sign(entry, &mut signer(by));
     let own = written(entry(7), 7);
     assert_eq!(Stamp::peek(own.bytes()), Some(own.stamp()));
-    assert!(own.stamp().signed);
     let verify = |bytes: &[u8]| EncodedEntry::verify(bytes).map(|read| Entry::clone(&read));
     assert_eq!(verify(own.bytes()), Ok(entry(7)));
-    // Nodes running an older release do not sign.
-    assert_eq!(verify(EncodedEntry::new(entry(7)).bytes()), Ok(entry(7)));
 
     let refused = Err(EntryError::Signature(id(7)));
     assert_eq!(verify(written(entry(7), 8).bytes()), refused);
+    assert_eq!(verify(&unsigned(entry(7))), refused);
     let mut changed = own.bytes().to_vec();
     // The version and the name.
     for at in [15, HEADER_LEN + 2] {
@@ -235,8 +224,7 @@ fn only_the_owner_can_sign_an_entry() {
         ..entry(7)
     };
     let refused = Err(EntryError::Identity(id(7)));
-    assert_eq!(verify(written(other_key.clone(), 8).bytes()), refused);
-    assert_eq!(verify(EncodedEntry::new(other_key).bytes()), refused);
+    assert_eq!(verify(written(other_key, 8).bytes()), refused);
     for (version, read) in [((1 << 48) - 1, true), (1 << 48, false)] {
         let entry = Entry {
             version,
@@ -262,7 +250,7 @@ fn i6_the_largest_entry_can_be_decoded() {
     largest.blocks = Some(vec![0; MAX_BLOCKS]);
     largest.name = "x".repeat(63).parse().unwrap();
     largest.software = "x".repeat(200);
-    let written = EncodedEntry::sign(largest, Some(&mut signer(7)));
+    let written = EncodedEntry::sign(largest, &mut signer(7));
     assert!(
         written.bytes().len() <= MAX_ENTRY,
         "{}",
@@ -277,7 +265,6 @@ fn i6_the_largest_entry_can_be_decoded() {
 fn the_higher_version_wins_then_the_higher_run_id() {
     let stamp = |version, run| Stamp {
         id: PeerId([1; 8]),
-        signed: true,
         version,
         run,
     };

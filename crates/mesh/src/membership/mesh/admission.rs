@@ -18,7 +18,7 @@ use crate::membership::connection::{ConnId, Connection, Phase};
 use crate::membership::core::Timer;
 use crate::membership::entry::{EncodedEntry, Entry};
 use crate::membership::hello::Hello;
-use crate::membership::member_list::{Admission, Invitation, MemberList};
+use crate::membership::member_list::{Invitation, MemberList};
 use crate::membership::members::{Credentials, Members};
 use crate::membership::message::Message;
 use crate::membership::peer::Why;
@@ -65,9 +65,6 @@ pub enum MemberError {
         /// How many have it.
         count: usize,
     },
-    /// These members would not enforce a list.
-    #[error("some members are too old")]
-    TooOld(Vec<PeerName>),
     /// These reachable members would ignore this node's list.
     #[error("some members have another admin")]
     OtherAdmin(Vec<PeerName>),
@@ -114,8 +111,7 @@ impl Mesh {
         match change {
             MemberChange::Sign { without, private } => {
                 let staying = self.staying(&without, now)?;
-                let signer = self.core.config.signer.as_mut();
-                let signer = signer.ok_or(MemberError::NotAdmin)?;
+                let signer = &mut self.core.config.signer;
                 members.sign(signer, Invitation::new(me, private), staying);
             }
             MemberChange::Admin(name) => members.replace_admin(self.member_named(name, now)?),
@@ -160,10 +156,6 @@ impl Mesh {
             let matching = staying.iter().filter(|entry| matches(entry));
             Vec::from_iter(matching.map(|entry| entry.name.clone()))
         };
-        let too_old = names(&|entry| entry.access.is_none());
-        if !too_old.is_empty() {
-            return Err(MemberError::TooOld(too_old));
-        }
         // An absent one must not delay a removal. It is named as unconfirmed.
         let others = names(&|entry| entry.admin() != Some(me) && self.core.is_reachable(entry.id));
         if !others.is_empty() {
@@ -273,7 +265,7 @@ impl Mesh {
         self.exclude_outsiders(now);
         self.report_exclusion(now);
         let has_new_admission = before.access().admission != access.admission;
-        self.own.draft_mut().access = Some(access);
+        self.own.draft_mut().access = access;
         match has_new_admission {
             // Peers refuse an entry without it.
             true => self.publish(now),
@@ -324,9 +316,7 @@ impl Mesh {
     }
 
     fn is_member(&self, entry: &Entry) -> bool {
-        let access = entry.access.as_ref();
-        let admissions: &[Admission] = access.map_or(&[], |access| access.admission.as_slice());
-        self.members().admits(entry.id, admissions)
+        self.members().admits(entry.id, entry.access.admission.as_slice())
     }
 
     /// Ends the connections, entries and links of all nodes that are not members.

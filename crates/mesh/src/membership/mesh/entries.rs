@@ -1,7 +1,6 @@
 //! Accepts the entries of all nodes, and forgets nodes.
 //!
-//! An entry is accepted only with its owner's signature. Nodes running an older release do not
-//! sign: their entries are accepted while no signed one is known.
+//! An entry is accepted only with its owner's signature.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -24,9 +23,6 @@ use crate::membership::{names, reports};
 use crate::noise::Fingerprint;
 use crate::{PeerState, PeerView};
 
-/// Unsigned entries with higher versions are forged. A node exceeds lower ones, and can do so
-/// again.
-const UNSIGNED_VERSIONS: u64 = 1 << 47;
 /// Limit for the distance between the version of an entry and the one that it replaces.
 const MAX_DISTANCE: u64 = 1000;
 
@@ -48,7 +44,7 @@ impl Mesh {
                 self.own_entry_received(conn, stamp, &bytes, now);
                 continue;
             }
-            match self.judge(stamp) {
+            match self.core.roster.judge(stamp) {
                 Applied::Same => {
                     self.exchange.note_known_to(conn, stamp.id);
                     self.core.counters.entries_known += 1;
@@ -59,9 +55,6 @@ impl Mesh {
                     self.exchange.note_known_to(conn, stamp.id);
                     Exchange::send_entry(&mut self.core, conn, stamp.id, now);
                 }
-                // Do not reply with the signed entry: a sender running an older release would
-                // return the unsigned one forever.
-                Applied::Unsigned => self.core.counters.entries_refused += 1,
                 Applied::New => {
                     let Some(entry) = self.checked_entry(stamp, &bytes) else {
                         continue;
@@ -75,15 +68,6 @@ impl Mesh {
             }
             self.exchange.arrived(stamp.id, stamp.version);
         }
-    }
-
-    /// Compares an entry with the known one, which may be stored and not recalled yet.
-    fn judge(&self, stamp: Stamp) -> Applied {
-        let mut stored = self.core.config.known.iter().map(|node| node.entry.stamp());
-        if !stamp.signed && stored.any(|known| known.id == stamp.id && known.signed) {
-            return Applied::Unsigned;
-        }
-        self.core.roster.judge(stamp)
     }
 
     /// Decodes an entry and checks its signature.
@@ -116,8 +100,7 @@ impl Mesh {
         let id = entry.id;
         let known = self.core.roster.get(id);
         let before = known.map(|peer| Arc::clone(&peer.entry));
-        // Any member can write an unsigned entry.
-        if entry.permanent && entry.stamp().signed {
+        if entry.permanent {
             self.core.outputs.push_back(Output::Left(id));
         }
         match &before {
@@ -266,16 +249,6 @@ impl Mesh {
     fn own_entry_received(&mut self, conn: ConnId, stamp: Stamp, bytes: &[u8], now: Duration) {
         let own = self.core.roster.own().stamp();
         if stamp == own {
-            return;
-        }
-        if own.signed && !stamp.signed {
-            // Releases that do not sign accept only a higher version.
-            if stamp.version >= own.version && stamp.version < UNSIGNED_VERSIONS {
-                let mut entry = Entry::clone(self.core.roster.own());
-                entry.version = stamp.version + 1;
-                self.core.set_own(entry);
-                self.own.changed(&mut self.core, now);
-            }
             return;
         }
         if stamp.version < own.version {

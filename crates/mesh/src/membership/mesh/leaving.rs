@@ -26,16 +26,16 @@ impl Mesh {
         let mut entry = Entry::clone(self.core.roster.own());
         entry.version = entry.version.saturating_add(1);
         (entry.left, entry.permanent) = (true, permanent);
-        let entry = EncodedEntry::sign(entry, self.core.config.signer.as_mut());
+        let entry = EncodedEntry::sign(entry, &mut self.core.config.signer);
         let bytes = entry.bytes().to_vec();
         let mut updates = vec![EntryUpdate { idle: 0, bytes }];
-        // The first entry ends the neighbours' links at once. Peers of any release store and gossip
+        // The first entry ends the neighbours' links at once. Peers store and gossip
         // the second like that of a node without power.
         if !permanent && self.core.config.stays_member {
             let mut member = Entry::clone(&entry);
             (member.version, member.left) = (entry.version.saturating_add(1), false);
             member.neighbours.clear();
-            let member = EncodedEntry::sign(member, self.core.config.signer.as_mut());
+            let member = EncodedEntry::sign(member, &mut self.core.config.signer);
             let bytes = member.bytes().to_vec();
             updates.push(EntryUpdate { idle: 0, bytes });
         }

@@ -133,8 +133,7 @@ impl Mesh {
         };
         let why = peer.gone.as_ref().map(|gone| gone.why);
         let name = peer.entry.name.clone();
-        let said_itself = why == Some(Why::Left) && peer.entry.stamp().signed;
-        if !said_itself && self.core.answers(id) {
+        if why != Some(Why::Left) && self.core.answers(id) {
             // The link still answers probes. This function is called again when it goes down.
             return names::resolve(&mut self.core, &self.own, &name, now);
         }

@@ -17,7 +17,7 @@ use super::*;
 use crate::membership::connection::Phase;
 use crate::membership::dial::{Candidate, TargetState};
 use crate::membership::entry::Entry;
-use crate::membership::entry::tests::{id, node, public_key, signer};
+use crate::membership::entry::tests::{id, node, public_key, signer, unsigned};
 use crate::membership::frame::{Deframer, Stage, emit};
 use crate::membership::hello::Hello;
 use crate::membership::message::{EntryUpdate, Message};
@@ -46,14 +46,13 @@ fn signed_entry(entry: Entry) -> EntryUpdate {
 
 /// An entry signed by another node.
 fn signed_entry_by(number: u8, entry: Entry) -> EntryUpdate {
-    let encoded = EncodedEntry::sign(entry, Some(&mut signer(number)));
+    let encoded = EncodedEntry::sign(entry, &mut signer(number));
     let bytes = encoded.bytes().to_vec();
     EntryUpdate { idle: 0, bytes }
 }
 
-/// An entry of a node running an older release.
 fn unsigned_entry(entry: Entry) -> EntryUpdate {
-    let bytes = EncodedEntry::new(entry).bytes().to_vec();
+    let bytes = unsigned(entry);
     EntryUpdate { idle: 0, bytes }
 }
 
@@ -99,7 +98,7 @@ struct Bench {
 
 impl Bench {
     fn new(targets: &[&str]) -> Self {
-        let mut config = Config::new(node(5, 1), 42);
+        let mut config = Config::new(node(5, 1), signer(5), 42);
         config.targets = targets
             .iter()
             .map(|target| target.parse().unwrap())
@@ -107,8 +106,7 @@ impl Bench {
         Self::with(config)
     }
 
-    fn with(mut config: Config) -> Self {
-        config.signer = Some(signer(5));
+    fn with(config: Config) -> Self {
         let mesh = Mesh::new(config, Duration::ZERO);
         Self {
             mesh,

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use proptest::prelude::*;
 
 use super::*;
-use crate::membership::entry::tests::{entry, id, signer};
+use crate::membership::entry::tests::{encode, entry, id};
 
 fn encoded(number: u8, version: u64, neighbours: &[u8]) -> Arc<EncodedEntry> {
     let mut entry = entry(number);
@@ -13,7 +13,7 @@ fn encoded(number: u8, version: u64, neighbours: &[u8]) -> Arc<EncodedEntry> {
     entry.neighbours = neighbours.iter().copied().map(id).collect();
     entry.neighbours.sort_unstable();
     entry.neighbours.dedup();
-    EncodedEntry::new(entry)
+    encode(entry)
 }
 
 fn roster() -> Roster {
@@ -91,7 +91,7 @@ proptest! {
                 Step::Leave(number) => {
                     let mut entry = entry(number);
                     (entry.version, entry.left) = (version, true);
-                    roster.apply(EncodedEntry::new(entry), Duration::ZERO, Duration::ZERO);
+                    roster.apply(encode(entry), Duration::ZERO, Duration::ZERO);
                 }
                 Step::Connect(number) => roster.connect(id(number), Duration::ZERO),
                 Step::Disconnect(number) => roster.disconnect(id(number), Duration::ZERO),
@@ -189,43 +189,11 @@ fn peers_are_found_by_name() {
     roster.apply(encoded(1, 1, &[]), Duration::ZERO, Duration::ZERO);
     let mut twin = entry(2);
     twin.name = "n1".parse().unwrap();
-    roster.apply(EncodedEntry::new(twin), Duration::ZERO, Duration::ZERO);
+    roster.apply(encode(twin), Duration::ZERO, Duration::ZERO);
     assert_eq!(roster.namesakes(&"n1".parse().unwrap()), [id(1), id(2)]);
     roster.apply(encoded(2, 9, &[]), Duration::ZERO, Duration::ZERO);
     assert_eq!(roster.namesakes(&"n1".parse().unwrap()), [id(1)]);
     assert_eq!(roster.namesakes(&"n2".parse().unwrap()), [id(2)]);
     roster.mark_removed(id(1), Why::Left, Duration::ZERO);
     assert_eq!(roster.namesakes(&"n1".parse().unwrap()), []);
-}
-
-proptest! {
-    #[test]
-    fn no_unsigned_entry_replaces_a_signed_one(
-        arrivals in prop::collection::vec((any::<[bool; 2]>(), 1..2000u64, 0..100_000u64), 1..8),
-    ) {
-        let (mut roster, mut now, mut newest) = (roster(), Duration::ZERO, (false, 0));
-        for ([is_signed, left], version, pause) in arrivals {
-            let mut entry = entry(9);
-            (entry.version, entry.left) = (version, left);
-            now += Duration::from_millis(pause);
-            let entry = EncodedEntry::sign(entry, is_signed.then(|| signer(9)).as_mut());
-            roster.apply(entry, Duration::ZERO, now);
-            newest = newest.max((is_signed, version));
-            let known = roster.entry(id(9)).unwrap().stamp();
-            prop_assert_eq!((known.signed, known.version), newest);
-        }
-    }
-}
-
-#[test]
-fn digests_distinguish_signed_and_unsigned_entries() {
-    let (mut a, mut b) = (roster(), roster());
-    let signed = EncodedEntry::sign(entry(9), Some(&mut signer(9)));
-    a.apply(signed, Duration::ZERO, Duration::ZERO);
-    b.apply(EncodedEntry::new(entry(9)), Duration::ZERO, Duration::ZERO);
-    assert_ne!(a.total(), b.total());
-    assert_eq!(
-        (a.unsigned(u64::MAX), b.unsigned(u64::MAX)),
-        (vec![], vec![id(9)])
-    );
 }

@@ -244,7 +244,7 @@ fn a_known_address_may_now_belong_to_another_node() {
 
 #[test]
 fn simultaneous_dials_are_limited() {
-    let mut config = Config::new(node(5, 1), 1);
+    let mut config = Config::new(node(5, 1), signer(5), 1);
     config.limits.dials = 2;
     config.targets = ["a", "b", "c", "d"]
         .iter()

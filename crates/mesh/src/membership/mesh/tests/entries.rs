@@ -25,7 +25,7 @@ fn one_target_is_enough_to_find_all_nodes() {
 
 #[test]
 fn without_discovery_learned_peers_are_not_dialled() {
-    let mut config = Config::new(node(5, 1), 1);
+    let mut config = Config::new(node(5, 1), signer(5), 1);
     config.discovery = false;
     let mut bench = Bench::with(config);
     let conn = bench.peer(&node(9, 1));
@@ -197,7 +197,7 @@ fn i6_invalid_entries_are_counted_and_ignored() {
 
 #[test]
 fn i6_the_roster_is_bounded() {
-    let mut config = Config::new(node(5, 1), 1);
+    let mut config = Config::new(node(5, 1), signer(5), 1);
     config.limits.peers = 2;
     let mut bench = Bench::with(config);
     let first = bench.peer(&node(6, 1));
@@ -258,7 +258,7 @@ fn a_roaming_peer_is_never_forgotten() {
     lost.idle = year;
     bench.say(conn, &Message::Entries(vec![lost]));
     bench.wait(S(120));
-    let mut config = Config::new(node(5, 2), 42);
+    let mut config = Config::new(node(5, 2), signer(5), 42);
     (config.known, config.stays_member) = (bench.mesh.known(bench.now), true);
     let mut restarted = Bench::with(config);
     for wait in [0, 120] {
@@ -285,7 +285,7 @@ fn nodes_of_before_the_restart_are_still_missed() {
     let known = bench.mesh.known(bench.now);
     assert_eq!(known.len(), 4);
 
-    let mut config = Config::new(node(5, 2), 43);
+    let mut config = Config::new(node(5, 2), signer(5), 43);
     config.known = known.clone();
     let mut bench = Bench::with(config);
     // One is there, one left meanwhile, and one has another key now.

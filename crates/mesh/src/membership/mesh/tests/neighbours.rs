@@ -167,7 +167,7 @@ fn peers_that_do_not_answer_are_replaced() {
 
 #[test]
 fn a_node_refused_at_the_limit_gets_other_addresses() {
-    let mut config = Config::new(node(5, 1), 1);
+    let mut config = Config::new(node(5, 1), signer(5), 1);
     config.limits.connections = 2;
     let mut bench = Bench::with(config);
     let first = bench.peer(&node(7, 1));
@@ -200,7 +200,7 @@ fn overlapping_handshakes_do_not_exceed_the_limit() {
     // The smaller identity decides, so each order has other messages.
     for numbers in [[2, 3, 4], [7, 8, 9], [2, 8, 3], [8, 2, 9]] {
         for limit in 1..=3 {
-            let mut config = Config::new(node(5, 1), 1);
+            let mut config = Config::new(node(5, 1), signer(5), 1);
             config.limits.connections = limit;
             let mut bench = Bench::with(config);
             let conns = numbers.map(|number| {
@@ -224,7 +224,7 @@ fn overlapping_handshakes_do_not_exceed_the_limit() {
 /// The limit applies to accepted connections. Needed peers are dialled regardless.
 #[test]
 fn a_node_at_its_connection_limit_still_dials() {
-    let mut config = Config::new(node(5, 1), 1);
+    let mut config = Config::new(node(5, 1), signer(5), 1);
     config.limits.connections = 1;
     config.targets = vec!["10.0.0.9".parse().unwrap()];
     let mut bench = Bench::with(config);
@@ -288,7 +288,7 @@ fn once_more(bench: &mut Bench) -> Vec<Target> {
 
 #[test]
 fn remembered_addresses_are_dialled_until_one_answers_then_once_more() {
-    let mut config = Config::new(node(5, 1), 1);
+    let mut config = Config::new(node(5, 1), signer(5), 1);
     config.remembered = (6..=9).map(address).collect();
     let mut bench = Bench::with(config);
     let (conn, target) = bench.next_dial(S(1)).unwrap();

@@ -270,7 +270,7 @@ fn a_node_announces_that_it_leaves_and_may_rejoin() {
 /// As after a restart: the node stays outside the network until the operator adds a target.
 #[test]
 fn a_node_that_starts_outside_the_network_stays_there_until_it_gets_a_target() {
-    let mut config = Config::new(node(5, 1), 1);
+    let mut config = Config::new(node(5, 1), signer(5), 1);
     config.targets = vec!["10.0.0.9".parse().unwrap()];
     config.away = true;
     let mut bench = Bench::with(config);
@@ -285,7 +285,7 @@ fn a_node_that_starts_outside_the_network_stays_there_until_it_gets_a_target() {
 
 #[test]
 fn i6_handshakes_and_targets_are_bounded() {
-    let mut config = Config::new(node(5, 1), 1);
+    let mut config = Config::new(node(5, 1), signer(5), 1);
     config.limits.handshakes = 2;
     config.limits.targets = 1;
     config.limits.remembered = 3;

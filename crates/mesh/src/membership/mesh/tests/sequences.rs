@@ -110,7 +110,7 @@ proptest! {
     fn i6_any_sequence_of_inputs_keeps_the_state_consistent(
         steps in prop::collection::vec(anything(), 1..120),
     ) {
-        let mut config = Config::new(node(5, 1), 1);
+        let mut config = Config::new(node(5, 1), signer(5), 1);
         config.limits.peers = 4;
         config.limits.connections = 3;
         config.limits.handshakes = 3;

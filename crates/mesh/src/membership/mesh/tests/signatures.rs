@@ -1,7 +1,6 @@
-//! Forged entries and gossip of a hostile member, and nodes of older releases without signatures.
+//! Forged entries and gossip of a hostile member.
 
 use super::*;
-use crate::membership::config::KnownNode;
 use crate::membership::message::{Broadcast, Parcel};
 
 /// Node 5 with the hostile neighbour 7 and the neighbour 9, which both answer probes.
@@ -48,12 +47,9 @@ fn i5_forged_entries_are_rejected() {
         (bench.view(9), Arc::clone(bench.mesh.core.roster.own())),
         before
     );
-    assert_eq!(bench.mesh.counters().entries_refused, 5);
+    assert_eq!(bench.mesh.counters().entries_refused, 6);
     bench.wait(S(1));
     assert!(!bench.is_gone(9));
-    // Answering an unsigned entry would cause an endless exchange.
-    let of_9 = bench.entries(hostile, S(0)).into_iter();
-    assert_eq!(of_9.filter(|entry| entry.id == id(9)).count(), 0);
     // A node whose clock is years ahead harms only itself.
     bench.tell(hostile, [left(9, newest)]);
     assert!(bench.is_gone(9));
@@ -79,83 +75,12 @@ fn i5_a_working_link_survives_false_reports() {
 }
 
 #[test]
-fn unsigned_entries_count_until_a_signed_one_arrives() {
-    let mut bench = Bench::new(&[]);
-    let conn = bench.peer(&node(9, 1));
-    let unsigned = |version| {
-        let mut entry = entry(20, 1, &[9]);
-        entry.version = version;
-        Message::Entries(vec![unsigned_entry(entry)])
-    };
-    let version = |bench: &Bench| bench.mesh.core.roster.get(id(20)).unwrap().entry.version;
-    bench.say(conn, &unsigned(1000));
-    bench.say(conn, &unsigned(1001));
-    assert_eq!(version(&bench), 1001);
-    // The node was upgraded after a forged entry with the highest version.
-    bench.wait(S(1));
-    bench.messages(conn);
-    bench.announce(conn, &entry(20, 2, &[9]));
-    assert_eq!(bench.messages(conn), [Message::Ask(vec![id(20)])]);
-    bench.tell(conn, [entry(20, 2, &[9])]);
-    bench.say(conn, &unsigned(1002));
-    assert_eq!(version(&bench), 200);
-}
-
-/// A neighbour with another digest may have signed entries where this node has unsigned ones.
-#[test]
-fn signed_entries_are_requested_where_digests_differ() {
-    let mut bench = Bench::new(&[]);
-    let conn = bench.peer(&node(9, 1));
-    let forged = unsigned_entry(entry(20, 1, &[9]));
-    bench.say(conn, &Message::Entries(vec![forged]));
-    let mut theirs = *bench.mesh.core.roster.buckets();
-    theirs[20 >> 2] ^= 1;
-    bench.messages(conn);
-    bench.say(conn, &Message::Buckets(Box::new(theirs)));
-    let messages = bench.messages(conn);
-    assert!(
-        messages.contains(&Message::Ask(vec![id(20)])),
-        "{messages:?}"
-    );
-    bench.tell(conn, [entry(20, 1, &[9])]);
-    assert_eq!(bench.mesh.core.roster.unsigned(u64::MAX), []);
-}
-
-#[test]
-fn a_downgraded_node_needs_a_new_identity() {
-    let mut bench = Bench::new(&[]);
-    let conn = bench.peer(&node(9, 1));
-    let reason = "reset".to_owned();
-    bench.input(Input::Closed { conn, reason });
-    bench.wait(S(60));
-    for (number, hops) in [(9, None), (20, Some(1))] {
-        let (mut node, mut entry) = (node(number, 2), entry(number, 2, &[5]));
-        node.name = "n9".parse().unwrap();
-        entry.name = node.name.clone();
-        let conn = bench.accept(number);
-        bench.shake_hands(conn, &node);
-        bench.say(conn, &Message::Entries(vec![unsigned_entry(entry)]));
-        bench.wait(S(6));
-        assert_eq!(bench.view(number).unwrap().hops, hops);
-    }
-}
-
-#[test]
-fn no_unsigned_entry_replaces_a_stored_one() {
-    let mut config = Config::new(node(5, 1), 1);
-    config.known = vec![KnownNode {
-        entry: EncodedEntry::sign(entry(9, 1, &[]), Some(&mut signer(9))),
-        idle: S(0),
-    }];
-    let mut bench = Bench::with(config);
-    let hostile = bench.peer(&node(7, 1));
-    for _ in 0..20 {
-        let forged = unsigned_entry(entry(9, 2, &[7]));
-        bench.say(hostile, &Message::Entries(vec![forged]));
-        bench.wait(S(1));
-    }
-    assert_eq!(bench.mesh.counters().entries_refused, 20);
-    assert!(bench.mesh.core.roster.entry(id(9)).unwrap().stamp().signed);
+fn unsigned_entry_of_a_new_node_is_refused() {
+    let (mut bench, [hostile, _]) = three();
+    let forged = unsigned_entry(entry(20, 1, &[7]));
+    bench.say(hostile, &Message::Entries(vec![forged]));
+    assert_eq!(bench.view(20), None);
+    assert_eq!(bench.mesh.counters().entries_refused, 1);
 }
 
 #[test]
@@ -208,31 +133,10 @@ fn forged_gossip_is_rejected() {
     assert!(bench.messages(hostile).contains(&signed(broadcast(8))));
 }
 
-/// It would take a signature for payload.
-#[test]
-fn older_releases_get_no_signatures() {
-    let mut bench = Bench::new(&[]);
-    let conn = bench.accept(9);
-    bench.shake_hands(conn, &node(9, 1));
-    let entries = vec![unsigned_entry(entry(9, 1, &[5]))];
-    bench.say(conn, &Message::Entries(entries));
-    bench.messages(conn);
-    bench.input(Input::SendGossip {
-        to: Some(id(9)),
-        channel: 1,
-        payload: b"{}".to_vec(),
-    });
-    let messages = bench.messages(conn);
-    let [Message::Parcel(parcel)] = &messages[..] else {
-        panic!("{messages:?}")
-    };
-    assert_eq!(parcel.payload, b"{}");
-}
-
 /// Any node can claim that nonexistent nodes are reachable.
 #[test]
 fn i6_peers_that_never_answered_are_evicted() {
-    let mut config = Config::new(node(5, 1), 1);
+    let mut config = Config::new(node(5, 1), signer(5), 1);
     config.limits.peers = 4;
     let mut bench = Bench::with(config);
     let hostile = bench.peer(&node(7, 1));
