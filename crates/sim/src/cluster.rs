@@ -630,6 +630,7 @@ impl Cluster {
                 let stored = mesh::Members::decode(&members.encode());
                 self.nodes[number].members = stored.expect("the router reads what it has stored");
             }
+            mesh::Output::Policies(policies) => self.nodes[number].policies = Some(policies),
             mesh::Output::Excluded { id, .. } => {
                 let node = &mut self.nodes[number];
                 node.inherited.remove(&id);

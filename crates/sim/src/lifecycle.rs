@@ -38,6 +38,7 @@ impl Cluster {
         config.remembered.clone_from(&node.remembered);
         config.known = std::mem::take(&mut node.known);
         config.members = node.members.clone();
+        (config.needs_list, config.policies) = (node.needs_list, node.policies.clone());
         config.kernel_port = self.datapath.map_or(0, |_| KERNEL_PORT);
         config.first_version = node.clock + u64::try_from(self.now.as_millis()).unwrap_or(u64::MAX);
         config.entry_cache.clone_from(&self.entry_cache);
@@ -127,6 +128,7 @@ impl Cluster {
         self.nodes[number].key = key;
         self.nodes[number].known.clear();
         self.nodes[number].members = mesh::Members::default();
+        self.nodes[number].policies = None;
         self.nodes[number].hello.name = name;
     }
 

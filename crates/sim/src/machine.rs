@@ -85,6 +85,10 @@ pub struct Machine {
     pub(crate) known: Vec<KnownNode>,
     /// The members that its router has stored.
     pub members: Members,
+    /// Whether its settings say that the network has a member list.
+    pub needs_list: bool,
+    /// The admin's policies, as stored.
+    pub policies: Option<std::sync::Arc<mesh::Statement>>,
     /// The removed nodes that earlier routers have known. Their blocks stay free in the stored pool.
     pub(crate) removed: BTreeSet<PeerId>,
     /// Whether the supervisor holds the sockets, links and keys for the next router.
@@ -128,6 +132,8 @@ impl Machine {
             started: Duration::ZERO,
             known: Vec::new(),
             members: Members::default(),
+            needs_list: false,
+            policies: None,
             removed: BTreeSet::new(),
             awaits_successor: false,
             inherited: BTreeMap::new(),

@@ -12,6 +12,7 @@ use super::entry_cache::EntryCache;
 use super::hello::Hello;
 use super::members::Members;
 use super::signature::Signer;
+use super::statement::Statement;
 use super::target::Target;
 use crate::slowdown::Slowdown;
 
@@ -31,9 +32,9 @@ pub struct Config {
     pub me: Hello,
     /// Signs entries and gossip with the key in `me`.
     pub signer: Signer,
-    /// Version of this node's first entry. It should be larger than all versions from earlier
-    /// starts, like the milliseconds since 1970. If the clock was set back, neighbours return the
-    /// newer entry, and this node continues from its version.
+    /// Version of this node's first entry, and its wall clock at the start: the milliseconds since
+    /// 1970. If the clock was set back, neighbours return the newer entry, and this node continues
+    /// from its version.
     pub first_version: u64,
     /// Addresses that the operator configured. One reachable node is enough. Targets beyond
     /// [`Limits::targets`] are ignored and counted.
@@ -56,6 +57,10 @@ pub struct Config {
     pub roaming: bool,
     /// Who may be in the network: the last [`Output::Members`](crate::Output::Members).
     pub members: Members,
+    /// Whether the network is known to have a member list. Without it, this node then admits nobody.
+    pub needs_list: bool,
+    /// The last [`Output::Policies`](crate::Output::Policies).
+    pub policies: Option<Arc<Statement>>,
     /// The target through which this node has joined. A node without an admin takes that node's.
     pub first_target: Option<Target>,
     /// The last [`Mesh::target_peers`](crate::Mesh::target_peers) before the restart.
@@ -87,6 +92,8 @@ impl Config {
             stays_member: false,
             roaming: false,
             members: Members::default(),
+            needs_list: false,
+            policies: None,
             first_target: None,
             target_peers: BTreeMap::new(),
             kernel_port: 0,

@@ -12,6 +12,7 @@ use super::dial::Candidate;
 use super::frame::{Deframer, Stage};
 use super::hello::Hello;
 use super::member_list::Admission;
+use super::statement::Edition;
 use super::target::Target;
 
 /// Identifies a connection. The mesh numbers those that it dials, and the driver those that it
@@ -73,6 +74,8 @@ pub(crate) struct Connection {
     pub(crate) held: Option<Box<Hello>>,
     /// The admissions that it has shown.
     pub(crate) admissions: Vec<Admission>,
+    /// The policies that it has. None if it takes none.
+    pub(crate) policies: Option<Edition>,
     /// When it was opened or established.
     pub(crate) since: Duration,
     pub(crate) heard: Duration,
@@ -115,6 +118,7 @@ impl Connection {
             hello: None,
             held: None,
             admissions: Vec::new(),
+            policies: None,
             since: now,
             heard: now,
             patience: Duration::ZERO,

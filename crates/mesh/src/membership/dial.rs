@@ -73,6 +73,8 @@ pub(crate) struct TargetEntry {
 pub enum DialError {
     /// The name resolves to addresses of this node only.
     OnlyMyself,
+    /// `weft join` has answered, and waits for the next dial. The text names the address.
+    Joining(String),
     /// A node answered, but the passwords differ. Contains the reason and the address.
     OtherPassword(String),
     /// A node answered, but one side refused the other for another reason. Contains the reason and
@@ -86,7 +88,7 @@ impl fmt::Display for DialError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::OnlyMyself => f.write_str("resolves to this node only"),
-            Self::OtherPassword(text) | Self::Refused(text) | Self::Failed(text) => {
+            Self::Joining(text) | Self::OtherPassword(text) | Self::Refused(text) | Self::Failed(text) => {
                 f.write_str(text)
             }
         }

@@ -128,15 +128,20 @@ impl Dialler {
         }
     }
 
+    /// Makes the next delay the shortest.
+    pub(crate) fn reset_backoff(&mut self, candidate: &Candidate) {
+        if let Some(dialling) = self.table.get_mut(candidate) {
+            dialling.backoff.reset();
+        }
+    }
+
     /// Dials all candidates again at once, because the cause of their refusals may be fixed.
     pub(crate) fn dial_again(&mut self, core: &mut Core, now: Duration) {
         let targets = self.table.targets();
         let targets = targets.map(|(target, _)| Candidate::Target(target.clone()));
         let targets: Vec<_> = targets.collect();
         for target in &targets {
-            if let Some(dialling) = self.table.get_mut(target) {
-                dialling.backoff.reset();
-            }
+            self.reset_backoff(target);
         }
         let due = targets
             .into_iter()

@@ -171,7 +171,7 @@ const fn limit(kind: u8, stage: Stage) -> usize {
             | kind::OFFER
             | kind::FETCH,
         ) => MAX_SMALL,
-        // Gossip, and kinds of newer versions, which are skipped.
+        // Gossip, policies, and kinds of newer versions, which are skipped.
         (Stage::Established, _) => MAX_MESSAGE,
     }
 }

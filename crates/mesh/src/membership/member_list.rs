@@ -3,12 +3,15 @@
 //! A node is a member if the list has its identity, or if it shows an *admission*: a signature of
 //! its identity with the invitation key. Each list has a new invitation key, which only its members
 //! get. So nothing that a removed node has stored admits it again.
+//!
+//! A list also has all removals so far. They tell a node that was removed from one that the admin
+//! has not heard of.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use prost::Message as _;
-use wire::PeerId;
+use wire::{PeerId, PeerName};
 use zeroize::{Zeroize, ZeroizeOnDrop};
 
 use super::entry::{join, split};
@@ -19,6 +22,9 @@ use crate::noise::Fingerprint;
 /// Signature contexts.
 const LIST: &[u8] = b"weft members 1";
 const ADMISSION: &[u8] = b"weft admission 1";
+
+/// Largest list in bytes, which leaves room for the rest of the credentials in their message.
+const MAX_BYTES: usize = 120 << 10;
 
 /// A signature of a node's identity with an invitation key.
 pub type Admission = [u8; SIGNATURE_LEN];
@@ -61,15 +67,56 @@ impl Invitation {
         signature.try_into().expect("a signature has this length")
     }
 
+    /// The [tag](MemberList::tag) of its list.
+    pub(crate) fn tag(&self) -> u64 {
+        tag(&self.signer().public_key())
+    }
+
     /// XEdDSA hashes the key and the message into its nonce, so a constant seed is safe.
     fn signer(&self) -> Signer {
         Signer::new(self.private, [0; 32])
     }
 }
 
+fn tag(&[a, b, c, d, e, f, g, h, ..]: &[u8; 32]) -> u64 {
+    u64::from_be_bytes([a, b, c, d, e, f, g, h])
+}
+
 fn admission_context(id: PeerId) -> Vec<u8> {
     [ADMISSION, &id.0].concat()
 }
+
+/// One removal of a node. It stays on record if the node joins again.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Removal {
+    /// None if the admin has known only the name.
+    pub(crate) id: Option<PeerId>,
+    /// None if the node was reinstalled, and the name goes on.
+    pub(crate) name: Option<PeerName>,
+    /// The [tag](MemberList::tag) of the list that has made it.
+    pub(crate) list: u64,
+}
+
+impl Removal {
+    pub(super) fn to_proto(&self) -> proto::Removal {
+        proto::Removal {
+            id: join(self.id.as_slice()),
+            name: self.name.as_ref().map_or_default(PeerName::to_string),
+            list: self.list,
+        }
+    }
+
+    pub(super) fn from_proto(body: &proto::Removal) -> Self {
+        Self {
+            id: body.id[..].try_into().ok().map(PeerId),
+            name: body.name.parse().ok(),
+            list: body.list,
+        }
+    }
+}
+
+/// Identities with their names, where these are known.
+pub(crate) type Roll = BTreeMap<PeerId, Option<PeerName>>;
 
 /// A list whose signature is valid. Whether its admin counts is for the reader to decide.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -77,34 +124,38 @@ pub struct MemberList {
     admin: PeerId,
     serial: u64,
     invitation_key: [u8; 32],
-    members: BTreeSet<PeerId>,
+    members: Roll,
+    /// None in a list of 0.4.0, which removes a node by leaving it out.
+    removals: Option<BTreeSet<Removal>>,
     bytes: Vec<u8>,
 }
 
 impl MemberList {
-    /// Signs a list.
+    /// Signs a list. None if it is too large, even without the members' names.
     pub(crate) fn sign(
         signer: &mut Signer,
         serial: u64,
         invitation: &Invitation,
-        members: BTreeSet<PeerId>,
-    ) -> Self {
-        let (admin_key, invitation_key) = (signer.public_key(), invitation.signer().public_key());
-        let body = proto::MemberList {
-            admin_key: admin_key.to_vec(),
+        members: &Roll,
+        removals: &BTreeSet<Removal>,
+    ) -> Option<Self> {
+        let names = members.values().map(Option::as_ref);
+        let names = names.map(|name| name.map_or_default(PeerName::to_string));
+        let mut body = proto::MemberList {
+            admin_key: signer.public_key().to_vec(),
             serial,
-            invitation_key: invitation_key.to_vec(),
-            members: join(&Vec::from_iter(members.iter().copied())),
+            invitation_key: invitation.signer().public_key().to_vec(),
+            members: join(&Vec::from_iter(members.keys().copied())),
+            names: names.collect(),
+            removals: removals.iter().map(Removal::to_proto).collect(),
+            has_removals: true,
         };
-        let mut bytes = body.encode_to_vec();
-        signer.sign(LIST, &mut bytes);
-        Self {
-            admin: Fingerprint::of(&admin_key).id(),
-            serial,
-            invitation_key,
-            members,
-            bytes,
+        if body.encoded_len() > MAX_BYTES {
+            body.names.clear();
         }
+        let mut bytes = (body.encoded_len() <= MAX_BYTES).then(|| body.encode_to_vec())?;
+        signer.sign(LIST, &mut bytes);
+        Self::verify(&bytes)
     }
 
     /// Decodes a list. None if it is malformed, or not signed by the admin that it names.
@@ -112,13 +163,27 @@ impl MemberList {
         let body = proto::MemberList::decode(bytes).ok()?;
         let admin_key = hello::array("admin_key", &body.admin_key).ok()?;
         signature::verify(&admin_key, LIST, bytes)?;
+        let names = body.names.iter().map(|name| name.parse().ok());
+        let names = names.chain(std::iter::repeat(None));
+        let removals = body.removals.iter().map(Removal::from_proto);
         Some(Self {
             admin: Fingerprint::of(&admin_key).id(),
             serial: body.serial,
             invitation_key: hello::array("invitation_key", &body.invitation_key).ok()?,
-            members: split(&body.members).into_iter().collect(),
+            members: split(&body.members).into_iter().zip(names).collect(),
+            removals: body.has_removals.then(|| removals.collect()),
             bytes: bytes.to_vec(),
         })
+    }
+
+    /// The nodes that it names. Others show an admission.
+    pub(crate) const fn members(&self) -> &Roll {
+        &self.members
+    }
+
+    /// All removals so far, if it records them.
+    pub(crate) const fn removals(&self) -> Option<&BTreeSet<Removal>> {
+        self.removals.as_ref()
     }
 
     /// The node that has signed it.
@@ -133,8 +198,7 @@ impl MemberList {
 
     /// Tells lists apart, also those of two admins with one number: the start of its random key.
     pub(crate) fn tag(&self) -> u64 {
-        let [a, b, c, d, e, f, g, h, ..] = self.invitation_key;
-        u64::from_be_bytes([a, b, c, d, e, f, g, h])
+        tag(&self.invitation_key)
     }
 
     /// The encoding with its signature.
@@ -152,7 +216,7 @@ impl MemberList {
         let is_valid = |admission: &Admission| {
             signature::verify(&self.invitation_key, &admission_context(id), admission).is_some()
         };
-        self.members.contains(&id) || admissions.iter().any(is_valid)
+        self.members.contains_key(&id) || admissions.iter().any(is_valid)
     }
 
     /// Whether it replaces `other`. Equal numbers come from an admin that was restored from a

@@ -1,21 +1,32 @@
-//! Decides which nodes are members. The password alone admits a node until the first
-//! [member list](super::member_list).
+//! Decides which nodes are members. In a network without a [member list](super::member_list), the
+//! password alone admits a node.
+//!
+//! Times are milliseconds on this node's wall clock.
 
-use std::collections::BTreeSet;
+mod encoding;
+mod newcomers;
 
-use prost::Message as _;
-use wire::PeerId;
+use std::collections::{BTreeMap, BTreeSet};
 
-use super::entry::{join, split};
-use super::member_list::{Admission, Invitation, MemberList};
-use super::proto;
+use wire::{PeerId, PeerName};
+
+use super::member_list::{Admission, Invitation, MemberList, Removal, Roll};
 use super::signature::Signer;
+use super::statement::{Statement, Topic};
+pub use encoding::{Access, Credentials};
+pub use newcomers::Ages;
+use newcomers::{LISTED, Newcomers};
+
+/// Most handovers that are kept. A node that has missed more needs `weft admin`.
+const MAX_HANDOVERS: usize = 16;
 
 /// What a node knows of who may be in its network. The caller stores it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Members {
     /// The only node whose lists count.
     admin: Option<PeerId>,
+    /// The handovers that this node has followed, oldest first.
+    handovers: Vec<Statement>,
     list: Option<MemberList>,
     /// Always that of `list`.
     invitation: Option<Invitation>,
@@ -24,30 +35,11 @@ pub struct Members {
     /// This node's admission, if a list has lacked its identity. It stays when a list has it, for
     /// peers that still have the former one.
     admission: Option<Admission>,
+    /// Removals of former lists that `list` lacks, because its admin has not heard of them.
+    missed: BTreeSet<Removal>,
+    newcomers: Newcomers,
     /// The only identities that the caller allows, besides what `list` says.
     allowed: Option<BTreeSet<PeerId>>,
-}
-
-/// What a node tells its peers about membership.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Credentials {
-    /// The sender's encoded [`MemberList`]; empty if it has none.
-    pub list: Vec<u8>,
-    /// The sender's admissions: the one that it has, and that of a new token.
-    pub admissions: Vec<Admission>,
-    /// The list's invitation. Only members get it.
-    pub invitation: Option<Invitation>,
-}
-
-/// The part of an entry that concerns membership.
-#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Access {
-    /// The node whose lists the owner accepts.
-    pub admin: Option<PeerId>,
-    /// Identifies its list; 0 for none.
-    pub list: u64,
-    /// The owner's admission, for nodes that have no connection with it.
-    pub admission: Option<Admission>,
 }
 
 impl Members {
@@ -67,6 +59,54 @@ impl Members {
         (self.admin, self.offer) = (Some(admin), None);
     }
 
+    /// Names the next admin for all members, as the admin.
+    pub(crate) fn hand_over(&mut self, signer: &mut Signer, next: PeerId) {
+        let serial = self.next_serial();
+        let handover = Statement::sign(signer, Topic::Successor, serial, next.0.into());
+        self.follow(handover);
+    }
+
+    /// Follows the handovers that lead on from this node's admin.
+    pub(crate) fn take_handovers(&mut self, handovers: &[Vec<u8>]) {
+        for bytes in handovers {
+            let is_new = self.handovers.iter().all(|own| own.bytes() != bytes);
+            if is_new && let Some(handover) = Statement::verify(Topic::Successor, bytes) {
+                self.follow(handover);
+            }
+        }
+    }
+
+    fn follow(&mut self, handover: Statement) {
+        let edition = handover.edition();
+        // An older one is from an earlier term of this admin.
+        let is_current = edition.serial > self.list().map_or(0, MemberList::serial);
+        if let Some(next) = successor(&handover)
+            && is_current
+            && self.admin == Some(edition.signer)
+        {
+            self.admin = Some(next);
+            if self.handovers.len() >= MAX_HANDOVERS {
+                self.handovers.remove(0);
+            }
+            self.handovers.push(handover);
+        }
+    }
+
+    /// The handovers for others to follow. They are void if the operator has named another admin.
+    fn valid_handovers(&self) -> &[Statement] {
+        match self.handovers.last().and_then(successor) == self.admin {
+            true => &self.handovers,
+            false => &[],
+        }
+    }
+
+    /// Lists and handovers share their numbers.
+    fn next_serial(&self) -> u64 {
+        let handover = self.handovers.last().map(|last| last.edition().serial);
+        let last = self.list().map(MemberList::serial).max(handover);
+        last.and_then(|last| last.checked_add(1)).unwrap_or(1)
+    }
+
     /// The current list.
     pub const fn list(&self) -> Option<&MemberList> {
         self.list.as_ref()
@@ -77,17 +117,56 @@ impl Members {
         self.invitation.as_ref()
     }
 
+    /// Whether a former member, or the holder of a former token, may know the password.
+    pub fn has_barred_anybody(&self) -> bool {
+        // The list of `weft init` has only its signer.
+        let is_first = |list: &MemberList| {
+            list.serial() == 1
+                && list.members().len() == 1
+                && list.removals().is_some_and(BTreeSet::is_empty)
+        };
+        !self.list().is_none_or(is_first)
+    }
+
     /// Whether a node that shows these admissions is a member.
     pub(crate) fn admits(&self, id: PeerId, admissions: &[Admission]) -> bool {
         let allowed = self.allowed.as_ref();
         allowed.is_none_or(|allowed| allowed.contains(&id))
-            && self.list().is_none_or(|list| list.admits(id, admissions))
+            && !self.is_missed(id)
+            && (self.newcomers.has(id) || self.list().is_none_or(|list| list.admits(id, admissions)))
+    }
+
+    /// Whether this node knows of a removal of that one, and the admin does not.
+    pub(crate) fn is_missed(&self, id: PeerId) -> bool {
+        self.missed.iter().any(|removal| removal.id == Some(id))
     }
 
     /// Whether the list excludes this node itself.
     pub fn excludes(&self, me: PeerId) -> bool {
         let admissions = self.admission.as_slice();
         self.list().is_some_and(|list| !list.admits(me, admissions))
+    }
+
+    /// All members that this node knows of, also those that have left or were off for long.
+    pub fn roll(&self) -> BTreeMap<PeerId, Option<PeerName>> {
+        let mut roll = self.list().map_or_default(|list| list.members().clone());
+        let newcomers = self.newcomers.names();
+        roll.extend(newcomers.map(|(id, name)| (id, Some(name.clone()))));
+        roll.retain(|id, _| !self.is_missed(*id));
+        roll
+    }
+
+    /// Notes a member. Returns whether that is news.
+    pub(crate) fn meet(&mut self, id: PeerId, name: &PeerName, now: u64) -> bool {
+        let listed = self.list().and_then(|list| list.members().get(&id));
+        let is_listed = listed.is_some_and(|listed| listed.as_ref() == Some(name));
+        !is_listed && self.newcomers.meet(id, name, now)
+    }
+
+    /// Forgets the newcomers that have no entry here. The admin would never learn of them, so nobody
+    /// could see or remove them.
+    pub(crate) fn keep_newcomers(&mut self, has_entry: impl Fn(PeerId) -> bool) {
+        self.newcomers.keep_known(has_entry);
     }
 
     /// Admits only these identities, or all.
@@ -102,42 +181,94 @@ impl Members {
     }
 
     /// Takes a peer's list, if it is a newer one of the admin or that of the token.
-    pub(crate) fn take_list(&mut self, me: PeerId, list: MemberList) {
+    ///
+    /// If the admin itself sends it, it replaces any list of a former one, which may have signed more
+    /// since. From other nodes it could be an old copy.
+    pub(crate) fn take_list(&mut self, me: PeerId, list: &MemberList, sender: Option<PeerId>) {
         let is_offered = self.offer.iter().any(|offer| list.has_invitation(offer));
         let has_other_admin = self.list().is_some_and(|own| own.admin() != list.admin());
         // A former admin may have used the same number for a list that its successor has missed.
         let is_newer = self.list().is_none_or(|own| {
             list.is_after(own) || has_other_admin && list.serial() == own.serial()
         });
-        // With a token, the operator overrides the lists of a former admin. Otherwise a stolen one
-        // could sign a number that no other exceeds.
-        if is_newer && self.admin == Some(list.admin())
-            || is_offered && (is_newer || has_other_admin)
-        {
-            (self.list, self.invitation) = (Some(list), None);
-            self.take_offer(me);
+        let is_from_signer = has_other_admin && sender == Some(list.admin());
+        if self.admin == Some(list.admin()) && (is_newer || is_from_signer) {
+            self.replace_list(list.clone());
+        } else if is_offered && has_other_admin {
+            // With a token, the operator overrides the lists of a former admin. Otherwise a stolen
+            // one could sign a number that no other exceeds, or remove all hosts for good.
+            self.replace_list(list.clone());
+            self.missed.clear();
+        } else if is_offered && is_newer {
+            self.replace_list(list.clone());
         }
+        self.take_offer(me);
     }
 
-    /// Takes a list from the node that has signed it. That of the admin replaces any list of a
-    /// former one, which may have signed more since. From other nodes it could be an old copy.
-    pub(crate) fn take_list_from_signer(&mut self, me: PeerId, list: MemberList) {
-        if self.admin == Some(list.admin()) {
-            self.list.take_if(|own| own.admin() != list.admin());
+    /// Keeps the members and removals that the new list has not heard of.
+    fn replace_list(&mut self, list: MemberList) {
+        let heard = self.removals();
+        let former = self.list.take();
+        if let Some(former) = former.filter(|former| former.removals().is_some()) {
+            self.newcomers.is_forked |= former.admin() != list.admin();
+            let named = former.members().iter();
+            for (id, name) in named.filter_map(|(id, name)| Some((*id, name.as_ref()?))) {
+                if !list.members().contains_key(&id) {
+                    self.newcomers.meet(id, name, LISTED);
+                }
+            }
         }
-        self.take_list(me, list);
+        let is_listed = |id: PeerId| list.members().contains_key(&id);
+        self.newcomers
+            .forget(|id| list.removals().is_none() || is_listed(id));
+        let removals = list.removals().cloned().unwrap_or_default();
+        let mut repeated = BTreeSet::new();
+        for removal in removals.difference(&heard) {
+            self.newcomers.remove(removal);
+            repeated.insert(removal.id);
+        }
+        let is_barred = |removal: &Removal| {
+            !removal.id.is_some_and(is_listed)
+                && (list.removals().is_none() || repeated.contains(&removal.id))
+        };
+        self.missed = &heard - &removals;
+        self.missed.retain(|removal| !is_barred(removal));
+        (self.list, self.invitation) = (Some(list), None);
+    }
+
+    /// All removals that this node has heard of.
+    fn removals(&self) -> BTreeSet<Removal> {
+        let listed = self.list().and_then(MemberList::removals);
+        listed.map_or_else(|| self.missed.clone(), |listed| listed | &self.missed)
     }
 
     fn take_offer(&mut self, me: PeerId) {
         let Some(list) = &self.list else { return };
         if let Some(offer) = self.offer.take_if(|offer| list.has_invitation(offer)) {
-            self.admin = Some(list.admin());
-            self.take_invitation(me, offer);
+            let (signer, handovers) = (list.admin(), self.valid_handovers().to_vec());
+            if self.admin != Some(signer) {
+                (self.admin, self.handovers) = (Some(signer), Vec::new());
+                handovers.into_iter().for_each(|one| self.follow(one));
+            }
+            // A token does not say when the former lists have ended, so the newcomers wait for a
+            // member's credentials.
+            if self.excludes(me) {
+                self.admission = Some(offer.admit(me));
+            }
+            if self.newcomers.is_empty() {
+                self.take_invitation(me, offer, &Ages::new(), 0);
+            }
         }
     }
 
     /// Takes an invitation, if it is that of the list.
-    pub(crate) fn take_invitation(&mut self, me: PeerId, invitation: Invitation) {
+    pub(crate) fn take_invitation(
+        &mut self,
+        me: PeerId,
+        invitation: Invitation,
+        ages: &Ages,
+        now: u64,
+    ) {
         if self
             .list()
             .is_some_and(|list| list.has_invitation(&invitation))
@@ -145,31 +276,57 @@ impl Members {
             if self.excludes(me) {
                 self.admission = Some(invitation.admit(me));
             }
+            self.newcomers.note_ends(ages, now);
+            self.newcomers.settle(invitation.tag(), now);
             self.invitation = Some(invitation);
         }
     }
 
-    /// Signs the next list, as the admin.
+    /// Signs the next list, as the admin. It has `roll`, and a removal for each of `removed`.
+    /// Returns false if it is too large.
     pub(crate) fn sign(
         &mut self,
         signer: &mut Signer,
         invitation: Invitation,
-        members: BTreeSet<PeerId>,
-    ) {
-        let serial = self.list().map_or(0, MemberList::serial);
-        let serial = serial.checked_add(1).unwrap_or(1);
-        let list = MemberList::sign(signer, serial, &invitation, members);
-        (self.list, self.invitation, self.offer) = (Some(list), Some(invitation), None);
+        roll: &Roll,
+        removed: Vec<(Option<PeerId>, Option<PeerName>)>,
+        now: u64,
+    ) -> bool {
+        let (list, mut removals) = (invitation.tag(), self.removals());
+        removals.extend((removed.into_iter()).map(|(id, name)| Removal { id, name, list }));
+        let serial = self.next_serial();
+        let Some(signed) = MemberList::sign(signer, serial, &invitation, roll, &removals) else {
+            return false;
+        };
+        let ended = [(self.access().list, 0)].into();
+        self.newcomers.forget(|_| true);
+        (self.list, self.offer, self.missed) = (Some(signed), None, BTreeSet::new());
+        self.newcomers.note_ends(&ended, now);
+        self.newcomers.settle(list, now);
+        self.invitation = Some(invitation);
+        true
     }
 
-    /// What to tell a peer, without the invitation. None if there is nothing to tell.
+    /// What to tell any peer. None if there is nothing to tell.
     pub(crate) fn credentials(&self, me: PeerId) -> Option<Credentials> {
         let offered = self.offer.as_ref().map(|offer| offer.admit(me));
-        (self.list.is_some() || offered.is_some()).then(|| Credentials {
+        let handovers = self.valid_handovers().iter();
+        let credentials = Credentials {
             list: self.list().map_or(&[][..], MemberList::bytes).to_vec(),
             admissions: self.admission.into_iter().chain(offered).collect(),
-            invitation: None,
-        })
+            handovers: handovers.map(|one| one.bytes().to_vec()).collect(),
+            ..Credentials::default()
+        };
+        (credentials != Credentials::default()).then_some(credentials)
+    }
+
+    /// What to tell a member.
+    pub(crate) fn secret_credentials(&self, me: PeerId, now: u64) -> Credentials {
+        Credentials {
+            invitation: self.invitation.clone(),
+            ages: self.newcomers.ages(now),
+            ..self.credentials(me).unwrap_or_default()
+        }
     }
 
     /// What this node publishes in its entry.
@@ -180,84 +337,10 @@ impl Members {
             admission: self.admission,
         }
     }
-
-    /// The form on disk. It has the invitation, so keep it secret.
-    pub fn encode(&self) -> Vec<u8> {
-        let bytes = |one: &Option<Invitation>| one.as_ref().map(Invitation::to_bytes);
-        let allowed = self.allowed.as_ref();
-        let stored = proto::Members {
-            access: Some(self.access().to_proto()),
-            list: self.list().map(|list| list.bytes().to_vec()),
-            invitation: bytes(&self.invitation),
-            offer: bytes(&self.offer),
-            allowed: allowed.map(|ids| join(&Vec::from_iter(ids.iter().copied()))),
-        };
-        stored.encode_to_vec()
-    }
-
-    /// Reads the form on disk. None if it is damaged.
-    pub fn decode(bytes: &[u8]) -> Option<Self> {
-        let stored = proto::Members::decode(bytes).ok()?;
-        let Access {
-            admin,
-            list: tag,
-            admission,
-        } = Access::from_proto(&stored.access?);
-        let list = stored.list.as_deref().and_then(MemberList::verify);
-        if list.as_ref().map_or(0, MemberList::tag) != tag {
-            return None;
-        }
-        let invitation = |bytes: Option<Vec<u8>>| Invitation::from_bytes(&bytes?);
-        let is_current = |one: &Invitation| list.iter().any(|list| list.has_invitation(one));
-        Some(Self {
-            admin,
-            invitation: invitation(stored.invitation).filter(is_current),
-            offer: invitation(stored.offer),
-            admission,
-            allowed: stored.allowed.map(|ids| split(&ids).into_iter().collect()),
-            list,
-        })
-    }
 }
 
-impl Credentials {
-    /// Limit for `admissions`, each of which costs a verification.
-    const MAX_ADMISSIONS: usize = 2;
-
-    pub(crate) fn to_proto(&self) -> proto::Credentials {
-        proto::Credentials {
-            list: self.list.clone(),
-            admissions: self.admissions.iter().map(|one| one.to_vec()).collect(),
-            invitation: self.invitation.as_ref().map(Invitation::to_bytes),
-        }
-    }
-
-    pub(crate) fn from_proto(body: proto::Credentials) -> Self {
-        let admissions = body.admissions.into_iter().take(Self::MAX_ADMISSIONS);
-        Self {
-            list: body.list,
-            admissions: admissions.filter_map(|one| one.try_into().ok()).collect(),
-            invitation: body.invitation.as_deref().and_then(Invitation::from_bytes),
-        }
-    }
-}
-
-impl Access {
-    pub(crate) fn to_proto(&self) -> proto::Access {
-        proto::Access {
-            admin: join(self.admin.as_slice()),
-            list: self.list,
-            admission: self.admission.map(Vec::from).unwrap_or_default(),
-        }
-    }
-
-    pub(crate) fn from_proto(body: &proto::Access) -> Self {
-        Self {
-            admin: body.admin[..].try_into().ok().map(PeerId),
-            list: body.list,
-            admission: body.admission[..].try_into().ok(),
-        }
-    }
+fn successor(handover: &Statement) -> Option<PeerId> {
+    handover.content().try_into().ok().map(PeerId)
 }
 
 #[cfg(test)]

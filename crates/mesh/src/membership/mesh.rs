@@ -10,15 +10,18 @@
 //! | [`OwnEntry`] | writes this node's entry |
 //!
 //! The submodules have the rules that need several parts: `connections` (messages and disconnects),
-//! `handshake`, `admission` (who is a member), `entries` (accepting entries), `presence` (peers that
-//! come and go) and `leaving`.
+//! `handshake`, `admission` (who is a member), `signing` (the operator's changes of that), `policies`
+//! (those of the admin), `entries` (accepting entries), `presence` (peers that come and go) and
+//! `leaving`.
 
 mod admission;
 mod connections;
 mod entries;
 mod handshake;
 mod leaving;
+mod policies;
 mod presence;
+mod signing;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::{IpAddr, SocketAddr};
@@ -41,6 +44,7 @@ use super::exchange::Exchange;
 use super::members::Members;
 use super::own_entry::OwnEntry;
 use super::peer::PeerView;
+use super::statement::Statement;
 use super::target::Target;
 use super::transport::Transport;
 use super::{names, refusals};
@@ -48,7 +52,8 @@ use crate::links::{LinkChange, PeerUpdate, Reach};
 use crate::noise::ChannelError;
 use crate::slowdown::Slowdown;
 use admission::AdmissionState;
-pub use admission::{MemberChange, MemberError};
+pub use policies::MAX_POLICIES;
+pub use signing::{MemberChange, MemberError};
 
 /// An event for [`Mesh::handle`].
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -108,6 +113,8 @@ pub enum Input {
     RetryDials,
     /// Only these identities may be in the network; with None, all. A member list applies too.
     Admit(Option<BTreeSet<PeerId>>),
+    /// The policies for all members, of at most [`MAX_POLICIES`] bytes. Only the admin signs them.
+    Publish(Vec<u8>),
     /// The operator added a target.
     Connect(Target),
     /// The operator removed a target. A connection that it led to stays open.
@@ -239,6 +246,8 @@ pub enum Output {
     },
     /// Who may be in the network has changed. Store it for [`Config::members`].
     Members(Box<Members>),
+    /// The admin has signed other policies. Store them for [`Config::policies`].
+    Policies(Arc<Statement>),
     /// A node is no member any more. End all that carries its frames, at once.
     Excluded {
         /// Identity.
@@ -353,6 +362,7 @@ impl Mesh {
             Input::Closed { conn, reason } => self.connection_closed(conn, &reason, false, now),
             Input::RetryDials => self.dialler.dial_again(&mut self.core, now),
             Input::Admit(allowed) => self.allow(allowed, now),
+            Input::Publish(content) => self.sign_policies(content, now),
             Input::Connect(target) => {
                 self.come_back(now);
                 self.dialler.connect(&mut self.core, target, now);
@@ -420,6 +430,7 @@ impl Mesh {
             }
             self.handle_reachability(now);
         }
+        self.store_newcomers();
         while let Some(over) = self.core.conditions.take_over(now) {
             self.core
                 .outputs

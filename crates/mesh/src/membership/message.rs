@@ -24,6 +24,8 @@ pub enum Message {
     Hello(Box<Hello>),
     /// The sender's member list and admissions: before the Hello, and after each change.
     Credentials(Box<Credentials>),
+    /// The admin's policies as an encoded [`Statement`](super::Statement), for a peer that lacks them.
+    Policies(Vec<u8>),
     /// Why the sender closes the connection.
     Refuse(Refusal),
     /// The node with the larger identity accepts the connection.
@@ -147,6 +149,7 @@ impl Message {
         match self {
             Self::Hello(_) => "hello",
             Self::Credentials(_) => "credentials",
+            Self::Policies(_) => "policies",
             Self::Refuse(_) => "refuse",
             Self::Ready => "ready",
             Self::Welcome => "welcome",
@@ -178,6 +181,10 @@ impl Message {
         match self {
             Self::Hello(hello) => put(out, kind::HELLO, &hello.to_proto()),
             Self::Credentials(credentials) => put(out, kind::CREDENTIALS, &credentials.to_proto()),
+            Self::Policies(bytes) => {
+                out.push(kind::POLICIES);
+                out.extend_from_slice(bytes);
+            }
             Self::Refuse(refusal) => refusal.encode(out),
             Self::Ready => out.push(kind::READY),
             Self::Welcome => out.push(kind::WELCOME),
@@ -206,6 +213,7 @@ impl Message {
                 let body = proto::Credentials::decode(body)?;
                 Self::Credentials(Box::new(Credentials::from_proto(body)))
             }
+            kind::POLICIES => Self::Policies(body.to_vec()),
             kind::REFUSE => Self::Refuse(Refusal::decode(body)?),
             kind::READY => Self::Ready,
             kind::WELCOME => Self::Welcome,

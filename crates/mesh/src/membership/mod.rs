@@ -39,6 +39,7 @@ mod reports;
 mod roster;
 mod signature;
 pub mod stand_in;
+mod statement;
 mod target;
 mod transport;
 
@@ -56,11 +57,12 @@ pub use entry_cache::EntryCache;
 pub use frame::{Deframer, FrameError, MAX_MESSAGE, Stage};
 pub use hello::{Hello, HelloError};
 pub use member_list::{Admission, Invitation, MemberList};
-pub use members::{Access, Credentials, Members};
-pub use mesh::{ConditionChange, Input, MemberChange, MemberError, Mesh, Output};
+pub use members::{Access, Ages, Credentials, Members};
+pub use mesh::{ConditionChange, Input, MAX_POLICIES, MemberChange, MemberError, Mesh, Output};
 pub use message::{
     Broadcast, BroadcastId, Doubt, EntryUpdate, MAX_GOSSIP, Message, MessageError, Parcel,
 };
 pub use peer::{PeerState, PeerView};
 pub use signature::Signer;
+pub use statement::{Edition, Statement, Topic};
 pub use target::{DEFAULT_PORT, ParseTargetError, Target};

@@ -123,6 +123,11 @@ impl Neighbours {
             .map(|(_, conn)| conn)
     }
 
+    /// Whether a connection in any phase matches `wanted`.
+    pub(crate) fn any(&self, wanted: impl Fn(&Connection) -> bool) -> bool {
+        self.connections.values().any(wanted)
+    }
+
     /// The connections whose Hello was accepted, established or not.
     pub(crate) fn greeted(&self) -> Vec<(ConnId, Box<Hello>)> {
         let all = self.connections.iter();

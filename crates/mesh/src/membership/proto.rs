@@ -4,6 +4,8 @@
 //! Field numbers are never reused. The corresponding public types are in `hello`, `entry` and
 //! `message`.
 
+use std::collections::BTreeMap;
+
 use crate::stream::Address;
 
 #[derive(Clone, PartialEq, Eq, prost::Message)]
@@ -108,6 +110,56 @@ pub(crate) struct MemberList {
     /// Identities of eight bytes each.
     #[prost(bytes = "vec", tag = "4")]
     pub(crate) members: Vec<u8>,
+    /// Their names, in the same order.
+    #[prost(string, repeated, tag = "5")]
+    pub(crate) names: Vec<String>,
+    #[prost(message, repeated, tag = "6")]
+    pub(crate) removals: Vec<Removal>,
+    #[prost(bool, tag = "7")]
+    pub(crate) has_removals: bool,
+}
+
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub(crate) struct Removal {
+    #[prost(bytes = "vec", tag = "1")]
+    pub(crate) id: Vec<u8>,
+    #[prost(string, tag = "2")]
+    pub(crate) name: String,
+    #[prost(fixed64, tag = "3")]
+    pub(crate) list: u64,
+}
+
+/// The signature follows as field 15.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub(crate) struct Statement {
+    #[prost(bytes = "vec", tag = "1")]
+    pub(crate) signer_key: Vec<u8>,
+    #[prost(uint64, tag = "2")]
+    pub(crate) serial: u64,
+    #[prost(bytes = "vec", tag = "3")]
+    pub(crate) content: Vec<u8>,
+}
+
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub(crate) struct Newcomer {
+    #[prost(fixed64, tag = "1")]
+    pub(crate) id: u64,
+    #[prost(string, tag = "2")]
+    pub(crate) name: String,
+    #[prost(uint64, tag = "3")]
+    pub(crate) since: u64,
+}
+
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub(crate) struct Newcomers {
+    #[prost(fixed64, tag = "1")]
+    pub(crate) list: u64,
+    #[prost(bool, tag = "2")]
+    pub(crate) is_forked: bool,
+    #[prost(message, repeated, tag = "3")]
+    pub(crate) hosts: Vec<Newcomer>,
+    #[prost(btree_map = "fixed64, uint64", tag = "4")]
+    pub(crate) ends: BTreeMap<u64, u64>,
 }
 
 #[derive(Clone, PartialEq, Eq, prost::Message)]
@@ -118,6 +170,15 @@ pub(crate) struct Credentials {
     pub(crate) admissions: Vec<Vec<u8>>,
     #[prost(bytes = "vec", optional, tag = "3")]
     pub(crate) invitation: Option<Vec<u8>>,
+    #[prost(btree_map = "fixed64, uint64", tag = "4")]
+    pub(crate) ages: BTreeMap<u64, u64>,
+    #[prost(bytes = "vec", repeated, tag = "5")]
+    pub(crate) handovers: Vec<Vec<u8>>,
+    /// Zeros if the sender has no policies.
+    #[prost(bytes = "vec", tag = "6")]
+    pub(crate) policies_signer: Vec<u8>,
+    #[prost(uint64, tag = "7")]
+    pub(crate) policies_serial: u64,
 }
 
 /// The form on disk.
@@ -131,6 +192,12 @@ pub(crate) struct Members {
     pub(crate) offer: Option<Vec<u8>>,
     #[prost(bytes = "vec", optional, tag = "4")]
     pub(crate) allowed: Option<Vec<u8>>,
+    #[prost(bytes = "vec", repeated, tag = "5")]
+    pub(crate) handovers: Vec<Vec<u8>>,
+    #[prost(message, repeated, tag = "6")]
+    pub(crate) missed: Vec<Removal>,
+    #[prost(message, optional, tag = "7")]
+    pub(crate) newcomers: Option<Newcomers>,
     /// Always present and last, so that a truncated file is noticed.
     #[prost(message, optional, tag = "14")]
     pub(crate) access: Option<Access>,

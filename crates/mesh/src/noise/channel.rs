@@ -96,6 +96,11 @@ impl ChannelError {
         }
     }
 
+    /// Whether the other side asks to exchange the roles: see [`Channel::turn_around`].
+    pub fn is_joining(&self) -> bool {
+        self.code() == RefusalCode::Joining
+    }
+
     /// Whether the passwords differ, including when only one side has one.
     pub fn is_other_password(&self) -> bool {
         self.code().condition() == Some(Trouble::OtherPassword)
@@ -192,6 +197,15 @@ impl Channel {
             channel.write_handshake();
         }
         channel
+    }
+
+    /// The answer to a caller's preamble from a host that cannot dial. The caller then begins again
+    /// on the same connection, as the accepting side.
+    pub fn turn_around() -> Vec<u8> {
+        let mut bytes = preamble().to_vec();
+        let refusal = Refusal::new(RefusalCode::Joining, "that host is about to join");
+        frame(&mut bytes, |out| refusal.encode(out));
+        bytes
     }
 
     /// On the accepting side, also accepts [tokens that expire](super::Voucher). `invitation` is as

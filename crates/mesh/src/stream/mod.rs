@@ -45,6 +45,7 @@ pub(crate) mod kind {
     pub(crate) const CREDENTIALS: u8 = 19;
     pub(crate) const OFFER: u8 = 20;
     pub(crate) const FETCH: u8 = 21;
+    pub(crate) const POLICIES: u8 = 22;
     /// Handshake of a [`Channel`](crate::noise::Channel), before any other message. A node without
     /// a password ignores it and waits for the refusal that follows.
     pub(crate) const NOISE: u8 = 32;

@@ -46,6 +46,8 @@ pub enum RefusalCode {
     Outsider,
     /// The other side's token has expired, or is unknown.
     Voucher,
+    /// The dialled side runs `weft join`, and cannot dial. Both go on with their roles exchanged.
+    Joining,
     /// Neither side needs the connection, or the same router has a newer one.
     Spare,
     /// A code of a newer version.
@@ -71,6 +73,7 @@ impl RefusalCode {
             Self::NotAllowed => 22,
             Self::Outsider => 23,
             Self::Voucher => 24,
+            Self::Joining => 25,
             Self::Spare => 11,
             Self::Other(number) => number,
         }
@@ -94,6 +97,7 @@ impl RefusalCode {
             22 => Self::NotAllowed,
             23 => Self::Outsider,
             24 => Self::Voucher,
+            25 => Self::Joining,
             11 => Self::Spare,
             other => Self::Other(other),
         }

@@ -252,6 +252,7 @@ impl Node {
             }
             mesh::Output::Dial { .. }
             | mesh::Output::Members(_)
+            | mesh::Output::Policies(_)
             | mesh::Output::Send { .. }
             | mesh::Output::Close { .. }
             | mesh::Output::Groups { .. }

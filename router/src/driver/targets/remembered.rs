@@ -125,15 +125,17 @@ fn encode(nodes: &[KnownNode], now: Duration) -> Vec<u8> {
     bytes
 }
 
-/// Ends at the first damaged node.
+/// Skips entries that are damaged, or not signed.
 fn decode(mut bytes: &[u8], now: Duration) -> Vec<KnownNode> {
     let mut nodes = Vec::new();
     while let Some((lost, rest)) = bytes.split_first_chunk()
         && let Some((len, rest)) = rest.split_first_chunk()
         && let Some((entry, rest)) = rest.split_at_checked(u16::from_be_bytes(*len).into())
-        && let Ok(entry) = EncodedEntry::read(entry)
     {
         bytes = rest;
+        let Ok(entry) = EncodedEntry::read(entry) else {
+            continue;
+        };
         let idle = match u64::from_be_bytes(*lost) {
             0 => Duration::ZERO,
             lost => now.saturating_sub(Duration::from_secs(lost)),

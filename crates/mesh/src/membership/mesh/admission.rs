@@ -18,7 +18,7 @@ use crate::membership::connection::{ConnId, Connection, Phase};
 use crate::membership::core::Timer;
 use crate::membership::entry::{EncodedEntry, Entry};
 use crate::membership::hello::Hello;
-use crate::membership::member_list::{Invitation, MemberList};
+use crate::membership::member_list::MemberList;
 use crate::membership::members::{Credentials, Members};
 use crate::membership::message::Message;
 use crate::membership::peer::Why;
@@ -28,47 +28,10 @@ use crate::stream::{Refusal, RefusalCode};
 
 /// Known members whose lists end the hold without the admin's. Two stolen nodes are too few.
 const ENOUGH_MEMBERS: usize = 3;
-/// The subject of the conditions about lists.
+/// The subjects of the conditions about lists.
 const SUBJECT: &str = "member list";
+const MISSED: &str = "missed removal";
 const REJOIN: &str = "To let it in, run weft join with a new token";
-
-/// A change of the members by the operator.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum MemberChange {
-    /// Signs a list of all known nodes, except those with these names.
-    Sign {
-        /// The nodes to remove.
-        without: Vec<PeerName>,
-        /// 32 random bytes for the new invitation.
-        private: [u8; 32],
-    },
-    /// Accepts the lists of the node with this name.
-    Admin(PeerName),
-    /// Joins with the invitation of a token.
-    Join(Invitation),
-}
-
-/// Why the members cannot be changed.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum MemberError {
-    /// Only the admin signs lists.
-    #[error("this node is not the admin")]
-    NotAdmin,
-    /// The admin would remove itself.
-    #[error("{0} is this node")]
-    Myself(PeerName),
-    /// No node has this name, or several have.
-    #[error("{count} members have the name {name}")]
-    Name {
-        /// The name.
-        name: PeerName,
-        /// How many have it.
-        count: usize,
-    },
-    /// These reachable members would ignore this node's list.
-    #[error("some members have another admin")]
-    OtherAdmin(Vec<PeerName>),
-}
 
 /// The state of enforcement.
 #[derive(Debug, Default)]
@@ -79,6 +42,9 @@ pub(super) struct AdmissionState {
     excluded: BTreeSet<PeerId>,
     /// Whether a node or an entry was refused since the members last changed.
     has_refused: bool,
+    /// Whether a member was met since they were last stored.
+    has_met: bool,
+    started: Duration,
 }
 
 impl Mesh {
@@ -97,71 +63,11 @@ impl Mesh {
         self.admission.answered.is_some()
     }
 
-    /// Changes the members. Then poll the outputs.
-    ///
-    /// # Errors
-    /// See [`MemberError`]. Nothing has changed then.
-    pub fn change_members(
-        &mut self,
-        change: MemberChange,
-        now: Duration,
-    ) -> Result<(), MemberError> {
-        let me = self.core.me();
-        let mut members = self.members().clone();
-        match change {
-            MemberChange::Sign { without, private } => {
-                let staying = self.staying(&without, now)?;
-                let signer = &mut self.core.config.signer;
-                members.sign(signer, Invitation::new(me, private), staying);
-            }
-            MemberChange::Admin(name) => members.replace_admin(self.member_named(name, now)?),
-            MemberChange::Join(invitation) => members.offer(me, invitation),
-        }
-        self.set_members(members, now);
-        self.dialler.dial_again(&mut self.core, now);
-        Ok(())
-    }
-
-    fn member_named(&self, name: PeerName, now: Duration) -> Result<PeerId, MemberError> {
-        if name == self.core.config.me.name {
-            return Ok(self.core.me());
-        }
-        let mut named = self.known(now);
-        named.retain(|known| known.entry.name == name);
-        match &named[..] {
-            [only] => Ok(only.entry.id),
-            _ => Err(MemberError::Name {
-                name,
-                count: named.len(),
-            }),
-        }
-    }
-
-    /// The members of the next list, if all of them would enforce it.
-    fn staying(
-        &self,
-        without: &[PeerName],
-        now: Duration,
-    ) -> Result<BTreeSet<PeerId>, MemberError> {
-        let (me, name) = (self.core.me(), &self.core.config.me.name);
-        if self.members().admin() != Some(me) {
-            return Err(MemberError::NotAdmin);
-        }
-        if without.contains(name) {
-            return Err(MemberError::Myself(name.clone()));
-        }
-        let known = self.known(now).into_iter().map(|known| known.entry);
-        let staying = Vec::from_iter(known.filter(|entry| !without.contains(&entry.name)));
-        let names = |matches: &dyn Fn(&Entry) -> bool| {
-            let matching = staying.iter().filter(|entry| matches(entry));
-            Vec::from_iter(matching.map(|entry| entry.name.clone()))
-        };
-        // An absent one must not delay a removal. It is named as unconfirmed.
-        let others = names(&|entry| entry.admin() != Some(me) && self.core.is_reachable(entry.id));
-        if !others.is_empty() {
-            return Err(MemberError::OtherAdmin(others));
-        }
-        Ok(staying.iter().map(|entry| entry.id).chain([me]).collect())
+    /// The milliseconds since 1970, as far as the clock at the start was right.
+    pub(super) fn wall_clock(&self, now: Duration) -> u64 {
+        let running = now.saturating_sub(self.admission.started).as_millis();
+        let running = u64::try_from(running).unwrap_or(u64::MAX);
+        self.core.config.first_version.saturating_add(running)
     }
 
     /// Allows only these identities, or all.
@@ -173,7 +79,9 @@ impl Mesh {
 
     /// Applies the stored members at the start.
     pub(super) fn begin_admission(&mut self, now: Duration) {
+        self.admission.started = now;
         self.exclude_outsiders(now);
+        self.meet_all(now);
         self.report_exclusion(now);
         let is_led = self
             .members()
@@ -202,53 +110,86 @@ impl Mesh {
             return;
         };
         connection.admissions = theirs.admissions;
+        connection.policies = theirs.policies.filter(|_| connection.proven.is_some());
         let is_established = connection.phase == Phase::Established;
         let sender = connection.proven.map(|key| Fingerprint::of(&key).id());
         let (me, mut members) = (self.core.me(), self.members().clone());
         let mut is_ahead = false;
+        let mut list = None;
         if members.list().map_or(&[][..], MemberList::bytes) != theirs.list {
-            let list = MemberList::verify(&theirs.list);
+            list = MemberList::verify(&theirs.list);
             self.core.counters.malformed += u64::from(list.is_none() && !theirs.list.is_empty());
             is_ahead = members
                 .list()
                 .is_some_and(|own| list.as_ref().is_none_or(|list| own.is_after(list)));
-            if let Some(list) = list {
-                // A peer with this node's admin may still have the list of a former one.
-                let entry = sender.and_then(|id| self.core.roster.entry(id));
-                let has_same_admin = entry.is_some_and(|entry| entry.admin() == members.admin());
-                let is_foreign = Some(list.admin()) != members.admin() && !has_same_admin;
-                if is_established && !is_ahead && is_foreign {
-                    self.report_ignored(&list, now);
-                }
-                match sender == Some(list.admin()) {
-                    true => members.take_list_from_signer(me, list),
-                    false => members.take_list(me, list),
-                }
-            }
+        }
+        // The list may be the last one before the handovers, or one after them.
+        list.iter().for_each(|list| members.take_list(me, list, sender));
+        members.take_handovers(&theirs.handovers);
+        list.iter().for_each(|list| members.take_list(me, list, sender));
+        if members.list() != self.members().list() {
+            let known = self.known(now);
+            let known = BTreeSet::from_iter(known.iter().map(|known| known.entry.id));
+            members.keep_newcomers(|id| known.contains(&id));
         }
         if let Some(invitation) = theirs.invitation {
-            members.take_invitation(me, invitation);
+            members.take_invitation(me, invitation, &theirs.ages, self.wall_clock(now));
+        }
+        if let Some(list) = list.filter(|list| members.list() != Some(list)) {
+            // A peer with this node's admin may still have the list of a former one.
+            let entry = sender.and_then(|id| self.core.roster.entry(id));
+            let has_same_admin = entry.is_some_and(|entry| entry.admin() == members.admin());
+            let is_foreign = Some(list.admin()) != members.admin() && !has_same_admin;
+            if is_established && !is_ahead && is_foreign {
+                self.report_ignored(&list, now);
+            }
         }
         self.set_members(members, now);
         if is_established && is_ahead {
-            self.send_credentials(conn);
+            self.send_credentials(conn, now);
         }
+        self.share_policies(conn);
     }
 
     /// Sends this node's credentials, and the invitation if the peer may have it.
-    pub(super) fn send_credentials(&mut self, conn: ConnId) {
-        let credentials = self.members().credentials(self.core.me());
-        let mut credentials = credentials.unwrap_or_default();
+    pub(super) fn send_credentials(&mut self, conn: ConnId, now: Duration) {
+        let (me, members) = (self.core.me(), self.members());
         let is_trusted = |one: &Connection| one.phase == Phase::Established && one.proven.is_some();
-        if self.core.neighbours.get(conn).is_some_and(is_trusted) {
-            credentials.invitation = self.members().invitation().cloned();
-        }
+        let credentials = match self.core.neighbours.get(conn).is_some_and(is_trusted) {
+            true => Credentials {
+                policies: Some(self.edition()),
+                ..members.secret_credentials(me, self.wall_clock(now))
+            },
+            false => members.credentials(me).unwrap_or_default(),
+        };
         let message = Message::Credentials(Box::new(credentials));
         self.core.send(conn, &message);
     }
 
+    /// Notes all nodes that have an entry as members.
+    fn meet_all(&mut self, now: Duration) {
+        for known in self.known(now) {
+            self.meet(&known.entry, now);
+        }
+    }
+
+    fn meet(&mut self, entry: &Entry, now: Duration) {
+        let (now, config) = (self.wall_clock(now), &mut self.core.config);
+        // In Kubernetes, the Nodes are the members.
+        self.admission.has_met |=
+            config.stays_member && config.members.meet(entry.id, &entry.name, now);
+    }
+
+    /// Stores the members once for all that an input has brought.
+    pub(super) fn store_newcomers(&mut self) {
+        if std::mem::take(&mut self.admission.has_met) {
+            let stored = Output::Members(Box::new(self.members().clone()));
+            self.core.outputs.push_back(stored);
+        }
+    }
+
     /// Replaces the members, and bars all others before any peer gets the invitation.
-    fn set_members(&mut self, members: Members, now: Duration) {
+    pub(super) fn set_members(&mut self, members: Members, now: Duration) {
         if *self.members() == members {
             return;
         }
@@ -259,10 +200,13 @@ impl Mesh {
             || before.invitation() != members.invitation();
         if before.list() != members.list() || has_new_admin {
             self.core.end_condition(Trouble::NotAllowed, SUBJECT, now);
+            self.core.end_condition(Trouble::NotAllowed, MISSED, now);
         }
         let stored = Output::Members(Box::new(members));
         self.core.outputs.push_back(stored);
         self.exclude_outsiders(now);
+        self.meet_all(now);
+        self.store_newcomers();
         self.report_exclusion(now);
         let has_new_admission = before.access().admission != access.admission;
         self.own.draft_mut().access = access;
@@ -275,7 +219,7 @@ impl Mesh {
         for conn in self.core.neighbours.matching(|_| true) {
             if has_news || has_new_admin {
                 // Peers answer with a list that this node has ignored so far.
-                self.send_credentials(conn);
+                self.send_credentials(conn, now);
             }
             if has_refused {
                 self.core.send_digest(conn);
@@ -289,7 +233,10 @@ impl Mesh {
         // Without a proven key, anyone can claim a member's identity.
         let is_member = connection.is_some_and(|one| {
             self.members().admits(hello.id, &one.admissions)
-                && (one.proven.is_some() || self.members().list().is_none())
+                && match self.members().list() {
+                    Some(_) => one.proven.is_some(),
+                    None => !self.core.config.needs_list,
+                }
         });
         if is_member {
             return Ok(());
@@ -298,17 +245,27 @@ impl Mesh {
         self.admission.has_refused = true;
         let text = match self.members().list() {
             Some(_) => format!("{} is not a member. {REJOIN}", hello.name),
+            None if self.core.config.needs_list => {
+                format!("{} has lost its member list", self.core.config.me.name)
+            }
             None => format!("{} is not a member: it was removed, or is new", hello.name),
         };
         Err(Refusal::new(RefusalCode::Outsider, &text))
     }
 
     /// Whether to accept an entry.
-    pub(super) fn check_entry(&mut self, entry: &Entry) -> bool {
+    pub(super) fn check_entry(&mut self, entry: &Entry, now: Duration) -> bool {
         let is_member = self.is_member(entry);
         if is_member {
             self.admission.excluded.remove(&entry.id);
+            self.meet(entry, now);
         } else {
+            let (members, admissions) = (self.members(), entry.access.admission.as_slice());
+            if members.is_missed(entry.id)
+                && members.list().is_some_and(|list| list.admits(entry.id, admissions))
+            {
+                self.report_missed(&entry.name, now);
+            }
             self.core.counters.entries_refused += 1;
             self.admission.has_refused = true;
         }
@@ -379,20 +336,40 @@ impl Mesh {
             Some(id) if members.iter().any(|one| one.id == id) => false,
             _ => leads_to(target, entry) && !members.iter().any(|one| leads_to(target, one)),
         };
-        self.dialler.named().filter(is_its).cloned().collect()
+        // A reinstalled node has its former address, and may be the one that has brought the list.
+        let is_other = |key: &[u8; 32]| Fingerprint::of(key).id() != entry.id;
+        let leads_elsewhere = |target: &Target| {
+            let is_there = |one: &Connection| {
+                one.dialled.as_ref() == Some(target) && one.proven.as_ref().is_some_and(is_other)
+            };
+            self.core.neighbours.any(is_there)
+        };
+        let targets = self.dialler.named().filter(is_its);
+        targets.filter(|it| !leads_elsewhere(it)).cloned().collect()
     }
 
-    /// Raises or ends the condition that the list excludes this node.
+    /// Raises or ends the condition that this node is not a member.
     pub(super) fn report_exclusion(&mut self, now: Duration) {
-        if self.members().excludes(self.core.me()) {
-            let text = format!(
-                "this node is not a member: it was removed, or its token was replaced. {REJOIN}"
-            );
-            let subject = SUBJECT.to_owned();
-            self.core.raise(Trouble::NotMember, subject, text, now);
+        let text = if self.members().excludes(self.core.me()) {
+            format!("this node is not a member: it was removed, or its token was replaced. {REJOIN}")
+        } else if self.core.config.needs_list && self.members().list().is_none() {
+            "this node has no member list, as after a reinstallation, so it admits nobody. Run weft \
+             join with a member's token, or weft init for a new network"
+                .to_owned()
         } else {
-            self.core.end_condition(Trouble::NotMember, SUBJECT, now);
-        }
+            return self.core.end_condition(Trouble::NotMember, SUBJECT, now);
+        };
+        let subject = SUBJECT.to_owned();
+        self.core.raise(Trouble::NotMember, subject, text, now);
+    }
+
+    fn report_missed(&mut self, name: &PeerName, now: Duration) {
+        let text = format!(
+            "{name} was removed by another admin, so this node bars it. The present admin has not \
+             heard of that: run weft remove {name} there"
+        );
+        let subject = MISSED.to_owned();
+        self.core.raise(Trouble::NotAllowed, subject, text, now);
     }
 
     fn report_ignored(&mut self, list: &MemberList, now: Duration) {

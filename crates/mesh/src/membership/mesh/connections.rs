@@ -75,6 +75,7 @@ impl Mesh {
                 | Message::Broadcast(_)
                 | Message::Offer(_)
                 | Message::Fetch(_)
+                | Message::Policies(_)
                 | Message::Doubt(_)),
             ) => {
                 self.core.counters.malformed += 1;
@@ -115,6 +116,7 @@ impl Mesh {
                     self.transport.offers.serve(&mut self.core, conn, id);
                 }
             }
+            Message::Policies(bytes) => self.take_policies(conn, &bytes),
             Message::Doubt(doubt) => Transport::doubt(&mut self.core, conn, doubt, now),
             Message::Hello(_)
             | Message::Ready
@@ -303,6 +305,9 @@ impl Mesh {
 
     pub(super) fn dial_failed(&mut self, conn: ConnId, error: &DialError, now: Duration) {
         let candidate = self.dialler.dial_failed(&mut self.core, conn, error);
+        if let (Some(candidate), DialError::Joining(_)) = (&candidate, error) {
+            self.dialler.reset_backoff(candidate);
+        }
         self.connection_closed(conn, &error.to_string(), false, now);
         if let (Some(candidate), DialError::OtherPassword(_)) = (candidate, error) {
             self.dialler.note_other_password(&candidate);

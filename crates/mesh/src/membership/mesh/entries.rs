@@ -59,7 +59,7 @@ impl Mesh {
                     let Some(entry) = self.checked_entry(stamp, &bytes) else {
                         continue;
                     };
-                    if self.check_entry(&entry) {
+                    if self.check_entry(&entry, now) {
                         let idle = Duration::from_secs(idle.into());
                         self.store_entry(conn, entry, idle, now);
                         self.introduced(conn, stamp.id, now);

@@ -215,8 +215,8 @@ impl Mesh {
             // The holder may be the same machine with its previous key.
             self.transport.spread_doubt(&mut self.core, holder, now);
         }
-        if self.members().list().is_some() {
-            self.send_credentials(conn);
+        if self.core.config.stays_member || self.members().list().is_some() {
+            self.send_credentials(conn, now);
         }
         let i_choose = self.core.me() < id;
         // 0.4.0 offers broadcasts only to a neighbour that has sent an offer.
@@ -324,6 +324,7 @@ impl Mesh {
             | RefusalCode::NotAllowed
             | RefusalCode::Outsider
             | RefusalCode::Voucher
+            | RefusalCode::Joining
             | RefusalCode::Myself
             | RefusalCode::Busy
             | RefusalCode::Malformed

@@ -72,6 +72,7 @@ impl Message {
             | Self::Welcome
             | Self::Ping(_)
             | Self::Pong(_)
+            | Self::Policies(_)
             | Self::Unknown(_) => unreachable!("has a body of another form"),
         }
     }
