@@ -41,6 +41,7 @@ fuzz_target!(|bytes: &[u8]| {
         mtu: 1450,
         reach: Reach::default(),
         is_behind: false,
+        is_metered: false,
     });
     links.update_peer(PeerUpdate::Known { id: PEER, facts }, now);
     let frame = if how & 8 == 0 {

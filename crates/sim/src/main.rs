@@ -31,11 +31,7 @@ enum Verb {
 }
 
 fn main() -> ExitCode {
-    let Verb::Scale {
-        nodes,
-        part,
-        seed,
-    } = Arguments::parse().verb;
+    let Verb::Scale { nodes, part, seed } = Arguments::parse().verb;
     println!("{}", scale::HEAD);
     for nodes in nodes {
         let start = Instant::now();

@@ -4,8 +4,6 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::time::Duration;
 
-use node::Config;
-
 use crate::machine::Machine;
 use crate::{Budget, Cluster, Traffic};
 

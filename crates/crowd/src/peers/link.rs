@@ -245,6 +245,7 @@ fn facts(router: &Hello) -> PeerFacts {
         mtu: router.mtu,
         reach: Reach::AllExcept(Vec::new()),
         is_behind: false,
+        is_metered: false,
     }
 }
 

@@ -57,6 +57,8 @@ pub struct PeerFacts {
     /// The peer is a neighbour, but its entry does not list this node yet. It may not know this
     /// node's key either.
     pub is_behind: bool,
+    /// Whether the peer or this node roams, and so may pay for each byte.
+    pub is_metered: bool,
 }
 
 /// Why a peer was removed.

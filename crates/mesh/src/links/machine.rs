@@ -29,6 +29,7 @@ use wire::{Encapsulation, LocalEnd, PeerId, vxlan};
 pub(crate) use self::agreement::Agreement;
 use self::agreement::{UNTRUSTED, why_sealed};
 use self::choice::addresses;
+pub use self::confinement::PRIVATE;
 use super::budget::Budget;
 use super::change::LinkChange;
 use super::config::{LinkConfig, LinkTiming};

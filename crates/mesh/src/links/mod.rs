@@ -27,7 +27,7 @@ pub use config::{LinkConfig, LinkLimits, LinkTiming};
 pub use counters::LinkCounters;
 pub use facts::{Activity, Gone, PeerFacts, PeerUpdate};
 pub use input::{Arrived, LinkInput, SendError};
-pub use machine::Links;
+pub use machine::{Links, PRIVATE};
 pub use meter::{RoundTrips, SteadyLoss};
 pub use output::{LinkOutput, ProbeToSend};
 pub use route::{MAX_REACH, Reach};

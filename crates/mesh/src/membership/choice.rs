@@ -119,7 +119,6 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::membership::entry::EncodedEntry;
     use crate::membership::entry::tests::{encode, entry};
 
     fn id(number: u64) -> PeerId {

@@ -59,6 +59,9 @@ pub struct Config {
     pub members: Members,
     /// Whether the network is known to have a member list. Without it, this node then admits nobody.
     pub needs_list: bool,
+    /// Whether the node admits others without a password. A list then counts only once it has barred
+    /// somebody.
+    pub is_open: bool,
     /// The last [`Output::Policies`](crate::Output::Policies).
     pub policies: Option<Arc<Statement>>,
     /// The target through which this node has joined. A node without an admin takes that node's.
@@ -93,6 +96,7 @@ impl Config {
             roaming: false,
             members: Members::default(),
             needs_list: false,
+            is_open: false,
             policies: None,
             first_target: None,
             target_peers: BTreeMap::new(),

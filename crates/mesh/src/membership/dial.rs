@@ -88,9 +88,10 @@ impl fmt::Display for DialError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::OnlyMyself => f.write_str("resolves to this node only"),
-            Self::Joining(text) | Self::OtherPassword(text) | Self::Refused(text) | Self::Failed(text) => {
-                f.write_str(text)
-            }
+            Self::Joining(text)
+            | Self::OtherPassword(text)
+            | Self::Refused(text)
+            | Self::Failed(text) => f.write_str(text),
         }
     }
 }

@@ -133,7 +133,8 @@ impl Members {
         let allowed = self.allowed.as_ref();
         allowed.is_none_or(|allowed| allowed.contains(&id))
             && !self.is_missed(id)
-            && (self.newcomers.has(id) || self.list().is_none_or(|list| list.admits(id, admissions)))
+            && (self.newcomers.has(id)
+                || self.list().is_none_or(|list| list.admits(id, admissions)))
     }
 
     /// Whether this node knows of a removal of that one, and the admin does not.

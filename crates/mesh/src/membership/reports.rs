@@ -44,6 +44,7 @@ pub(crate) fn facts_of(core: &Core, entry: &Entry) -> PeerFacts {
         mtu: entry.mtu,
         reach: entry.reach.clone(),
         is_behind: remote.is_some() && !entry.lists(core.me()),
+        is_metered: entry.roaming || core.config.roaming,
     }
 }
 

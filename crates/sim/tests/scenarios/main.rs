@@ -8,5 +8,6 @@ mod kernel_paths;
 mod members;
 mod mesh;
 mod plan;
+mod record;
 mod restart;
 mod timers;

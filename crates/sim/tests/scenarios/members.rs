@@ -12,7 +12,7 @@ const S: fn(u64) -> Duration = Duration::from_secs;
 const MS: fn(u64) -> Duration = Duration::from_millis;
 const ADMIN: usize = 0;
 
-type Outcome = Result<(), String>;
+pub(crate) type Outcome = Result<(), String>;
 
 /// Starts 4 to 11 nodes with a password and any data path. Each joins through an earlier one.
 fn start(cluster: &mut Cluster) -> Result<Vec<usize>, String> {
@@ -41,23 +41,28 @@ fn take_one(cluster: &mut Cluster, nodes: &mut Vec<usize>) -> usize {
     nodes.remove(1 + cluster.below(nodes.len() - 1))
 }
 
-fn sign(cluster: &mut Cluster, admin: usize, without: &[usize]) -> Outcome {
+pub(crate) fn sign(cluster: &mut Cluster, admin: usize, without: &[usize]) -> Outcome {
     let name = |number: &usize| cluster.nodes()[*number].hello.name.clone();
     let without = without.iter().map(name).collect();
     let private = std::array::from_fn(|_| cluster.rng.next_u64().to_le_bytes()[0]);
     cluster.change_members(admin, MemberChange::Sign { without, private })
 }
 
-fn follow(cluster: &mut Cluster, number: usize, admin: usize) -> Outcome {
+pub(crate) fn follow(cluster: &mut Cluster, number: usize, admin: usize) -> Outcome {
     let name = cluster.nodes()[admin].hello.name.clone();
     cluster.change_members(number, MemberChange::Admin(name))
 }
 
-fn token(cluster: &Cluster, number: usize) -> Option<Invitation> {
+pub(crate) fn token(cluster: &Cluster, number: usize) -> Option<Invitation> {
     cluster.nodes()[number].members.invitation().cloned()
 }
 
-fn join(cluster: &mut Cluster, number: usize, at: usize, token: Option<Invitation>) -> Outcome {
+pub(crate) fn join(
+    cluster: &mut Cluster,
+    number: usize,
+    at: usize,
+    token: Option<Invitation>,
+) -> Outcome {
     let target = cluster.nodes()[at].control().into();
     cluster.input(number, Input::Connect(target));
     let join = |token| cluster.change_members(number, MemberChange::Join(token));
@@ -74,7 +79,7 @@ fn talk(cluster: &mut Cluster, these: &[usize], those: &[usize]) -> Vec<u64> {
     Vec::from_iter(pairs.into_iter().map(|(a, b)| cluster.unicast(a, b)))
 }
 
-fn all_talk(cluster: &mut Cluster, members: &[usize]) -> Outcome {
+pub(crate) fn all_talk(cluster: &mut Cluster, members: &[usize]) -> Outcome {
     let frames = talk(cluster, members, members);
     cluster.run_for(S(1));
     arrived(cluster, &frames)

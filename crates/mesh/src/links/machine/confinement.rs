@@ -5,10 +5,10 @@
 //! this rule cannot stay there either. With a password, the link may move, and is encrypted while
 //! it is there.
 
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 
-use ipnet::Ipv4Net;
+use ipnet::IpNet;
 use wire::PeerId;
 
 use super::Links;
@@ -17,8 +17,17 @@ use crate::links::probed_path::Sent;
 use crate::links::view::LinkState;
 use crate::links::{LinkConfig, PeerFacts};
 
-/// Shared address space (RFC 6598), which VPNs such as Tailscale use.
-const SHARED: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(100, 64, 0, 0), 10);
+/// The networks that are not routed on the internet. VPNs such as Tailscale use 100.64.0.0/10 (RFC
+/// 6598).
+pub const PRIVATE: [IpNet; 7] = [
+    IpNet::new_assert(IpAddr::V4(Ipv4Addr::new(10, 0, 0, 0)), 8),
+    IpNet::new_assert(IpAddr::V4(Ipv4Addr::new(172, 16, 0, 0)), 12),
+    IpNet::new_assert(IpAddr::V4(Ipv4Addr::new(192, 168, 0, 0)), 16),
+    IpNet::new_assert(IpAddr::V4(Ipv4Addr::new(100, 64, 0, 0)), 10),
+    IpNet::new_assert(IpAddr::V4(Ipv4Addr::new(169, 254, 0, 0)), 16),
+    IpNet::new_assert(IpAddr::V6(Ipv6Addr::new(0xfc00, 0, 0, 0, 0, 0, 0, 0)), 7),
+    IpNet::new_assert(IpAddr::V6(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0)), 10),
+];
 
 /// Status text for a peer that is heard only at a public address.
 pub(super) fn why_confined(address: IpAddr) -> String {
@@ -31,11 +40,8 @@ pub(super) fn why_confined(address: IpAddr) -> String {
 impl LinkConfig {
     /// Whether an address is in a tunnel's subnet, or is not routed on the internet.
     pub(super) fn is_private(&self, address: IpAddr) -> bool {
-        let is_local = match address {
-            IpAddr::V4(ip) => ip.is_private() || ip.is_link_local() || SHARED.contains(&ip),
-            IpAddr::V6(ip) => ip.is_unique_local() || ip.is_unicast_link_local(),
-        };
-        is_local || self.tunnels.iter().any(|net| net.contains(&address))
+        let mut networks = PRIVATE.iter().chain(&self.tunnels);
+        networks.any(|net| net.contains(&address))
     }
 }
 

@@ -23,6 +23,9 @@ const REPAIR: Duration = Duration::from_secs(10);
 /// Encrypted probes that are further apart than this need a handshake each.
 const SESSION: Duration = Duration::from_secs(60);
 
+/// Shortest interval between probes on an idle link of a roaming host, unless a NAT needs more.
+const METERED: Duration = Duration::from_secs(45);
+
 impl Links {
     /// When the next probe of a path is due, and its class.
     pub(super) fn rhythm(
@@ -77,6 +80,7 @@ impl Links {
                     _ if !better => self.idle_interval() * UNUSED_PATH_FACTOR,
                     (Urgency::Urgent, _) => timing.retry,
                     (Urgency::Repair, None) => DOWN,
+                    (_, Some(_)) if peer.facts.is_metered => self.idle_interval_of(peer),
                     _ => self.idle_interval() / 2,
                 };
                 // Most outages are short.
@@ -95,7 +99,10 @@ impl Links {
                 };
                 (backoff.min(longest).max(shortest), urgency)
             }
-            _ => (self.idle_interval() * UNUSED_PATH_FACTOR, Urgency::Idle),
+            _ => (
+                self.idle_interval_of(peer) * UNUSED_PATH_FACTOR,
+                Urgency::Idle,
+            ),
         };
         let due = last + self.jitter(last, interval);
         match (kind, path.state()) {
@@ -112,7 +119,7 @@ impl Links {
         path: &ProbedPath,
         now: Duration,
     ) -> (Duration, Urgency) {
-        let (timing, idle) = (&self.config.timing, self.idle_interval());
+        let (timing, idle) = (&self.config.timing, self.idle_interval_of(peer));
         // The remaining tenth is for jitter.
         let keep_alive = idle.min(timing.keep_alive * 9 / 10);
         let (interval, urgency) = match peer.traffic(now) {
@@ -162,6 +169,13 @@ impl Links {
     pub(super) fn idle_interval(&self) -> Duration {
         // The current peer is not in the table.
         self.config.timing.idle_interval(self.peers.len() + 1)
+    }
+
+    fn idle_interval_of(&self, peer: &Peer) -> Duration {
+        match peer.facts.is_metered {
+            true => self.idle_interval().max(METERED),
+            false => self.idle_interval(),
+        }
     }
 
     /// Whether the path crosses a NAT whose mapping has to be kept alive.

@@ -72,9 +72,8 @@ impl Newcomers {
 
     /// Also forgets one that only has the name, because the admin may not know its identity.
     pub(super) fn remove(&mut self, removal: &Removal) {
-        self.hosts.retain(|id, (name, _)| {
-            removal.id != Some(*id) && removal.name.as_ref() != Some(name)
-        });
+        self.hosts
+            .retain(|id, (name, _)| removal.id != Some(*id) && removal.name.as_ref() != Some(name));
     }
 
     /// Learns when lists have ended.
@@ -112,11 +111,14 @@ impl Newcomers {
     }
 
     pub(super) fn to_proto(&self) -> proto::Newcomers {
-        let hosts = self.hosts.iter().map(|(id, (name, since))| proto::Newcomer {
-            id: u64::from_be_bytes(id.0),
-            name: name.to_string(),
-            since: *since,
-        });
+        let hosts = self
+            .hosts
+            .iter()
+            .map(|(id, (name, since))| proto::Newcomer {
+                id: u64::from_be_bytes(id.0),
+                name: name.to_string(),
+                since: *since,
+            });
         proto::Newcomers {
             list: self.list,
             is_forked: self.is_forked,

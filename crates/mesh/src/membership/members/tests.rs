@@ -24,7 +24,13 @@ fn remove(admin: &mut Members, number: u8, without: &[u8], now: u64) {
     staying.insert(id(number), Some(name(number)));
     let removed = roll(without).into_iter().map(|(id, name)| (Some(id), name));
     staying.retain(|id, _| !roll(without).contains_key(id));
-    assert!(admin.sign(&mut signer(number), invitation, &staying, removed.collect(), now));
+    assert!(admin.sign(
+        &mut signer(number),
+        invitation,
+        &staying,
+        removed.collect(),
+        now
+    ));
 }
 
 /// A member gets the credentials of another one, at these times of their two clocks.
@@ -46,7 +52,13 @@ fn signed(admin: u8, lists: u8) -> Members {
     let mut members = following(admin);
     for list in 0..lists {
         let invitation = Invitation::new(id(admin), [100 + list; 32]);
-        assert!(members.sign(&mut signer(admin), invitation, &roll(&[1, 2]), Vec::new(), 1));
+        assert!(members.sign(
+            &mut signer(admin),
+            invitation,
+            &roll(&[1, 2]),
+            Vec::new(),
+            1
+        ));
     }
     members
 }

@@ -124,9 +124,11 @@ impl Mesh {
                 .is_some_and(|own| list.as_ref().is_none_or(|list| own.is_after(list)));
         }
         // The list may be the last one before the handovers, or one after them.
-        list.iter().for_each(|list| members.take_list(me, list, sender));
+        list.iter()
+            .for_each(|list| members.take_list(me, list, sender));
         members.take_handovers(&theirs.handovers);
-        list.iter().for_each(|list| members.take_list(me, list, sender));
+        list.iter()
+            .for_each(|list| members.take_list(me, list, sender));
         if members.list() != self.members().list() {
             let known = self.known(now);
             let known = BTreeSet::from_iter(known.iter().map(|known| known.entry.id));
@@ -238,7 +240,7 @@ impl Mesh {
                     None => !self.core.config.needs_list,
                 }
         });
-        if is_member {
+        if is_member || self.ignores_list() {
             return Ok(());
         }
         self.core.counters.refused += 1;
@@ -262,7 +264,9 @@ impl Mesh {
         } else {
             let (members, admissions) = (self.members(), entry.access.admission.as_slice());
             if members.is_missed(entry.id)
-                && members.list().is_some_and(|list| list.admits(entry.id, admissions))
+                && members
+                    .list()
+                    .is_some_and(|list| list.admits(entry.id, admissions))
             {
                 self.report_missed(&entry.name, now);
             }
@@ -272,8 +276,16 @@ impl Mesh {
         is_member
     }
 
+    fn ignores_list(&self) -> bool {
+        let members = self.members();
+        self.core.config.is_open && members.list().is_some() && !members.has_barred_anybody()
+    }
+
     fn is_member(&self, entry: &Entry) -> bool {
-        self.members().admits(entry.id, entry.access.admission.as_slice())
+        self.ignores_list()
+            || self
+                .members()
+                .admits(entry.id, entry.access.admission.as_slice())
     }
 
     /// Ends the connections, entries and links of all nodes that are not members.
@@ -350,8 +362,10 @@ impl Mesh {
 
     /// Raises or ends the condition that this node is not a member.
     pub(super) fn report_exclusion(&mut self, now: Duration) {
-        let text = if self.members().excludes(self.core.me()) {
-            format!("this node is not a member: it was removed, or its token was replaced. {REJOIN}")
+        let text = if self.members().excludes(self.core.me()) && !self.ignores_list() {
+            format!(
+                "this node is not a member: it was removed, or its token was replaced. {REJOIN}"
+            )
         } else if self.core.config.needs_list && self.members().list().is_none() {
             "this node has no member list, as after a reinstallation, so it admits nobody. Run weft \
              join with a member's token, or weft init for a new network"

@@ -223,6 +223,7 @@ impl Net {
                 mtu: config.mtu,
                 reach: Reach::default(),
                 is_behind: false,
+                is_metered: false,
             };
             net.nodes.push(Node {
                 id,
