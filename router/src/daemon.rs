@@ -14,6 +14,7 @@ mod trial;
 use std::fs;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
@@ -33,11 +34,12 @@ use crate::host::preflight;
 use crate::kubernetes::range_choice;
 pub use crate::kubernetes::report_failed_start;
 use crate::password::follow::StartPasswords;
+use crate::policies::published;
 use crate::reconcile::{Ended, Tasks};
-use crate::settings::{self, Settings};
+use crate::settings::{self, PodsToNodes, Settings};
 use crate::shared::Shared;
 use crate::state::lock::{Lock, LockError};
-use crate::state::{self, StateDir, durable};
+use crate::state::{self, Defaults, StateDir, durable};
 use crate::supervisor::{Predecessor, RESTARTS, Supervised};
 use resources::{Listeners, Resources, api_socket, blocks_listener, remove_socket};
 use shutdown::{hand_over, shut_down, stop_at_last, wind_down};
@@ -149,10 +151,13 @@ fn run_checked(
 ) -> Result<(), Failure> {
     let passwords = StartPasswords::find(&settings, password)?;
     settings.check_password(passwords.are_expected())?;
-    // The cluster's password alone does not encrypt pods' frames.
-    if passwords.of_cluster && settings.trusted_subnets.is_empty() {
-        settings.encryption.get_or_insert(false);
+    // The cluster's password alone does not encrypt pods' frames in a private network.
+    if passwords.of_cluster && settings.trusted_subnets.is_empty() && settings.encryption.is_none()
+    {
+        settings.encryption = Some(false);
+        settings.encrypts_public = Defaults::load(&settings.state_dir).encrypts_public;
     }
+    published::adopt(&mut settings);
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(CONTROL_THREADS)
         .thread_name("control")
@@ -204,10 +209,11 @@ async fn serve(
         handover::set_range(&mut succession.terms, settings.ranges);
     }
     fit_ranges(&mut settings).context("read the addresses of the bridge")?;
+    let defaults = choose_way_to_nodes(&mut settings, passwords.are_expected());
     let (state, settings) = (StateDir::new(&settings.state_dir), Arc::new(settings));
     let predecessor = succession.predecessor.take();
     trial::defer_files(&state, predecessor.is_some());
-    let resources = Resources::acquire(&settings, &state)?;
+    let resources = Resources::acquire(&settings, &state, defaults)?;
     // A new identity should be on disk before peers see it.
     state
         .flush(durable::START_PATIENCE)
@@ -269,6 +275,17 @@ async fn serve(
     result
 }
 
+/// With encryption, pods reach other nodes over the overlay. Returns the defaults that apply.
+fn choose_way_to_nodes(settings: &mut Settings, has_password: bool) -> Defaults {
+    let mut defaults = Defaults::load(&settings.state_dir);
+    let encrypts = has_password && settings.encryption != Some(false);
+    defaults.encrypts_to_nodes |= !encrypts;
+    if encrypts && defaults.encrypts_to_nodes && settings.pods_to_nodes == PodsToNodes::Auto {
+        settings.pods_to_nodes = PodsToNodes::Encrypted;
+    }
+    defaults
+}
+
 /// Runs the tasks and servers until a signal arrives or one of them fails, and stops all parts.
 async fn run_tasks(
     router: &Router,
@@ -291,12 +308,14 @@ async fn run_tasks(
     };
     servers::serve_metrics(
         &mut tasks,
+        settings,
         &api.reporter,
         listeners.metrics,
         listeners.health,
     );
     if let Some((predecessor, supervisor)) = predecessor.zip(router.supervisor.clone()) {
         let (reporter, state) = (Arc::clone(&api.reporter), router.base.state.clone());
+        reporter.is_on_trial.store(true, Relaxed);
         tasks.spawn(trial::watch(predecessor, supervisor, reporter, state));
     }
     let names = api.names.clone();
@@ -357,7 +376,7 @@ fn unexpected(ended: Ended, tap: &str) -> (Result<(), Failure>, bool) {
             tracing::error!(tap, "another program has deleted the TAP: starting again");
             (Err(Failure::Restart), false)
         }
-        Ended::Mtu => (Err(Failure::Restart), true),
+        Ended::Mtu | Ended::Policies => (Err(Failure::Restart), true),
         Ended::Password | Ended::Range | Ended::Interface => (Err(Failure::Restart), false),
         ended => (Err(Failure::Crash(ended.into())), true),
     }

@@ -80,6 +80,8 @@ enum Report {
     /// The other side of an incoming connection has sent data or, with a password, proven to be a
     /// member.
     Admitted(Transport, SocketAddr),
+    /// A dial has reached `weft join`, which treats the connection as its own call.
+    Joining(TcpStream, SocketAddr),
     /// The other side of an incoming connection is not a member.
     Refused(SocketAddr, SecureError),
     Disk(DiskReport),
@@ -341,12 +343,7 @@ impl Driver {
                     None => return,
                 },
                 Some(report) = inboxes.disk.recv() => self.take(report),
-                Some((stream, remote)) = inboxes.arrivals.recv() => {
-                    let now = self.now();
-                    let known = self.node.is_known_address(remote.ip(), now);
-                    let invitation = self.node.mesh().members().invitation().cloned();
-                    self.connections.examine(stream, remote, known, invitation);
-                }
+                Some((stream, remote)) = inboxes.arrivals.recv() => self.examine(stream, remote),
                 Some(probe) = inboxes.probes.recv() => self.handle(node::Input::Link(probes::arrived(probe))),
                 Some(event) = inboxes.seal_events.recv() => {
                     self.handle(node::Input::Session(keys::session_event(event)));
@@ -446,6 +443,12 @@ impl Driver {
             self.outlets.update_notices(notices);
         }
         self.has_worked = false;
+    }
+
+    fn examine(&mut self, stream: TcpStream, remote: SocketAddr) {
+        let known = self.node.is_known_address(remote.ip(), self.now());
+        let invitation = self.node.mesh().members().invitation().cloned();
+        self.connections.examine(stream, remote, known, invitation);
     }
 
     fn answer(&mut self, request: Request) {
@@ -564,6 +567,7 @@ impl Driver {
                 let inputs = self.connections.admitted(transport, remote);
                 self.mesh_all(inputs);
             }
+            Report::Joining(stream, remote) => self.examine(stream, remote),
             Report::Refused(remote, error) => {
                 self.mesh_all(Connections::refused(remote, error));
             }
@@ -698,7 +702,13 @@ impl Driver {
                 self.gossip_dropped += u64::from(!passed);
             }
             mesh::Output::Members(members) => {
-                self.state.store(StateFile::Members, members.encode())
+                self.state.store(StateFile::Members, members.encode());
+                self.outlets.set_publication(self.node.mesh());
+            }
+            mesh::Output::Policies(policies) => {
+                self.state
+                    .store(StateFile::Published, policies.bytes().to_vec());
+                self.outlets.set_publication(self.node.mesh());
             }
             mesh::Output::Excluded { id, name, .. } => {
                 tracing::info!(peer = %name, %id, "peer removed");

@@ -58,6 +58,7 @@ pub struct Egress {
 struct Saved {
     choices: Choices,
     hidden: BTreeSet<IpAddr>,
+    shadowed: BTreeSet<IpAddr>,
     /// Whether a Namespace had the annotations.
     is_used: bool,
 }
@@ -69,6 +70,8 @@ struct State {
     revision: Option<u64>,
     /// The addresses of nodes that the underlay misses.
     hidden: BTreeSet<IpAddr>,
+    /// Those of distant nodes that may also belong to a machine near this one.
+    shadowed: BTreeSet<IpAddr>,
     /// The change of the inventory that the next three follow from. `None` if they are outdated.
     change: Option<(u64, Progress)>,
     is_used: bool,
@@ -98,6 +101,7 @@ impl Egress {
         let may_be_used = !enforcement.is_restored() && has_filters(&settings.bridge);
         let state = State {
             hidden: saved.hidden.clone(),
+            shadowed: saved.shadowed.clone(),
             is_used: saved.is_used || may_be_used,
             chooser: Chooser::new(saved.choices.clone()),
             rules: Some(EgressRules::default()),
@@ -170,7 +174,7 @@ impl Egress {
                 state.bindings = Arc::new(bindings.collect());
             }
         });
-        let has_source = self.settings.kubernetes || self.settings.policies.is_some();
+        let has_source = self.settings.kubernetes || self.settings.has_policies;
         let is_reading = has_source && progress == Progress::Reading;
         let inventory = self.inventory.snapshot();
         let mut offers = inventory.peers().flat_map(|(_, peer)| &peer.egress);
@@ -185,7 +189,7 @@ impl Egress {
         }
         state.demand = Demand::new(&inventory, &bindings);
         let mode = self.settings.pods_to_nodes;
-        state.to_nodes = nodes::routes(&inventory, mode, &state.hidden);
+        state.to_nodes = nodes::routes(&inventory, mode, [&state.hidden, &state.shadowed]);
     }
 
     /// The Namespaces of this node's pods that may have annotations which are not known.
@@ -239,6 +243,7 @@ impl Egress {
         let saved = Saved {
             choices: state.chooser.choices.clone(),
             hidden: state.hidden.clone(),
+            shadowed: state.shadowed.clone(),
             is_used: state.is_used,
         };
         if state.saved != saved {

@@ -32,7 +32,7 @@ use crate::host::neighbours::PodCounts;
 use crate::rules::PodInterface;
 use announcement::Announcement;
 pub use announcement::PolicyState;
-pub use handle::{Acks, Inventory};
+pub use handle::{Acks, Inventory, Publication};
 use labels::LabelSets;
 pub use lookup::{Service, is_named, may_be_service, pods_named};
 pub use names::{ComposeService, LONGEST_NAME, NodeNames, valid_names};

@@ -146,7 +146,7 @@ pub enum PasswordError {
     #[error("the stored password keys {} are damaged", .0.display())]
     Damaged(PathBuf),
     /// It contains no password.
-    #[error("{0} contains no password: write one on the first line")]
+    #[error("{0} contains no password: write one on a line that does not begin like a comment")]
     Empty(String),
     /// It contains too many passwords. The second text names a line.
     #[error(
@@ -179,36 +179,58 @@ impl fmt::Debug for Passwords {
 }
 
 impl Passwords {
-    /// Reads a file with one password per line.
+    /// Reads a file with one password per line, and comments. A line that looks like a comment is a
+    /// password if `is_in_use` says so, because other nodes may have no other.
     ///
     /// # Errors
     /// There are no passwords, or too many.
-    pub fn read(path: &Path) -> Result<Self, PasswordError> {
+    pub fn read(path: &Path, is_in_use: impl Fn(&str) -> bool) -> Result<Self, PasswordError> {
         let failed = |error| PasswordError::Read {
             path: path.to_owned(),
             error,
         };
         let text = named_file::read(path, MAX_FILE).map_err(failed)?;
-        Self::parse(&text, &format!("the password file {}", path.display()))
+        let is_alone = lines(&text).count() == 1;
+        // Only a few are asked for, because that derives their keys.
+        let mut doubts = 0;
+        let lines = lines(&text).filter(|(_, line)| {
+            let is_word = !line.contains(char::is_whitespace);
+            if Mistake::of(line, "") != Some(Mistake::Comment) {
+                return true;
+            }
+            doubts += usize::from(is_alone || is_word);
+            (is_alone && is_word && line.len() >= SHORT)
+                || (is_alone || is_word) && doubts <= MOST && is_in_use(line)
+        });
+        Self::of(lines, &format!("the password file {}", path.display()))
+    }
+
+    /// [`Self::read`] for a node with this state directory.
+    ///
+    /// # Errors
+    /// As there.
+    pub fn read_for(path: &Path, state_dir: &Path) -> Result<Self, PasswordError> {
+        Self::read(path, |line| {
+            let stored = stored_keys(state_dir).ok().flatten();
+            stored.is_some_and(|keys| stretch(line).is_ok_and(|key| keys.contains(&key)))
+        })
     }
 
     /// Parses a text with one password per line. `place` names its source in errors.
     ///
-    /// Blanks around a password and a byte order mark do not count. Earlier releases took them for
-    /// a part of it, so a single password is also accepted with them.
-    ///
     /// # Errors
     /// There are no passwords, or too many.
     pub fn parse(text: &str, place: &str) -> Result<Self, PasswordError> {
+        Self::of(lines(text), place)
+    }
+
+    fn of<'a>(
+        lines: impl Iterator<Item = (usize, &'a str)>,
+        place: &str,
+    ) -> Result<Self, PasswordError> {
         let mut passwords: Vec<Zeroizing<String>> = Vec::new();
-        let mut as_written = Vec::new();
         let mut mistake = None;
-        for (number, line) in (1..).zip(text.lines()) {
-            let line = line.trim_end_matches('\r');
-            let password = named_file::without_mark(line).trim();
-            if password.is_empty() {
-                continue;
-            }
+        for (number, password) in lines {
             let previous = passwords.last().map_or("", |previous| previous);
             mistake = mistake.or_else(|| Some((number, Mistake::of(password, previous)?)));
             if !passwords.iter().any(|known| **known == password) {
@@ -221,9 +243,6 @@ impl Passwords {
                 };
                 return Err(PasswordError::TooMany(place.to_owned(), line));
             }
-            if password != line {
-                as_written.push(Zeroizing::new(line.to_owned()));
-            }
         }
         if passwords.is_empty() {
             return Err(PasswordError::Empty(place.to_owned()));
@@ -231,18 +250,15 @@ impl Passwords {
         if passwords.iter().any(|password| password.len() > LONGEST) {
             return Err(PasswordError::TooLong(place.to_owned()));
         }
-        if !as_written.is_empty() {
-            tracing::warn!(
-                place,
-                "ignoring spaces or a byte order mark around the password"
-            );
-        }
-        let room = MOST - passwords.len();
-        passwords.extend(as_written.into_iter().take(room));
         Ok(Self {
             all: passwords,
             mistake,
         })
+    }
+
+    /// Whether this is one of them.
+    pub fn contains(&self, password: &str) -> bool {
+        self.all.iter().any(|own| **own == password)
     }
 
     /// The message about a line that was hardly meant as a password. `place` names the source.
@@ -291,6 +307,14 @@ impl Passwords {
     }
 }
 
+/// The lines that are not blank, with their numbers, and without blanks or a byte order mark.
+fn lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
+    let lines = text
+        .lines()
+        .map(|line| named_file::without_mark(line).trim());
+    (1..).zip(lines).filter(|(_, line)| !line.is_empty())
+}
+
 fn stretch(password: &str) -> Result<Psk, PasswordError> {
     let failed = |error: argon2::Error| PasswordError::Stretch(error.to_string());
     let params = Params::new(MEMORY_KIB, PASSES, 1, Some(32)).map_err(failed)?;
@@ -317,16 +341,22 @@ mod tests {
     #[test]
     fn one_password_or_two() {
         let (_dir, path) = write("correct horse battery\n");
-        let one = Passwords::read(&path).unwrap().stretch().unwrap();
+        let one = Passwords::read(&path, |_| false)
+            .unwrap()
+            .stretch()
+            .unwrap();
         assert_eq!(one.len(), 1);
         let (_dir, path) = write("another long password\r\n\ncorrect horse battery");
-        let two = Passwords::read(&path).unwrap().stretch().unwrap();
+        let two = Passwords::read(&path, |_| false)
+            .unwrap()
+            .stretch()
+            .unwrap();
         assert_eq!(two.len(), 2);
         assert_eq!(two[1], one[0]);
         assert_ne!(two[0], two[1]);
     }
 
-    /// A file as editors save it has the same password, and nodes of earlier releases are accepted.
+    /// A file as editors save it has the same password.
     #[test]
     fn password_in_a_file_as_people_save_it() {
         let clean = Passwords::parse("correct horse", "").unwrap();
@@ -336,14 +366,39 @@ mod tests {
             "\u{feff}correct horse\r\n",
             "\n\tcorrect horse\t\r\n\r\n",
         ] {
-            let saved = Passwords::parse(text, "").unwrap();
-            assert_eq!(saved.all[0], clean.all[0], "{text:?}");
-            assert_eq!(saved.all.len(), 2, "{text:?}");
-            let restored = Passwords::parse(&saved.text(), "").unwrap();
-            assert_eq!(restored, saved, "{text:?}");
+            assert_eq!(Passwords::parse(text, "").unwrap(), clean, "{text:?}");
         }
         let two = Passwords::parse("new one \nold one \n", "").unwrap();
         assert_eq!(two.text().as_str(), "new one\nold one\n");
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn comment_admits_nobody(
+            comments in proptest::collection::vec("\u{feff}? ?(#|##|;|//) ?[a-z-]{0,9}( [a-z]{1,9}){0,3}\r?", 1..5),
+            at: proptest::sample::Index,
+        ) {
+            let mut lines = comments.clone();
+            lines.insert(at.index(comments.len() + 1), "a password that is long enough".to_owned());
+            let (_dir, path) = write(&lines.join("\n"));
+            let read = Passwords::read(&path, |line| line.contains(' ')).unwrap();
+            proptest::prop_assert_eq!(read.text().to_string(), "a password that is long enough\n");
+            proptest::prop_assert_eq!(read.mistake("it"), None);
+        }
+    }
+
+    #[test]
+    fn password_in_use_may_look_like_a_comment() {
+        for (text, in_use, expected) in [
+            ("#x7Gh\nnew one", "#x7Gh", Some("#x7Gh\nnew one\n")),
+            ("# of old", "# of old", Some("# of old\n")),
+            ("#0123456789abcdef", "", Some("#0123456789abcdef\n")),
+            ("# Ansible managed", "", None),
+        ] {
+            let (_dir, path) = write(text);
+            let read = Passwords::read(&path, |line| line == in_use).ok();
+            assert_eq!(read.map(|all| all.text().to_string()).as_deref(), expected);
+        }
     }
 
     #[test]
@@ -377,13 +432,13 @@ mod tests {
             (&"x".repeat(1025), "1024 bytes"),
         ] {
             let (_dir, path) = write(text);
-            let error = Passwords::read(&path).unwrap_err().to_string();
+            let error = Passwords::read(&path, |_| false).unwrap_err().to_string();
             assert!(
                 error.contains("/password") && error.contains(fault),
                 "{error}"
             );
         }
-        let missing = Passwords::read(Path::new("/nonexistent/password")).unwrap_err();
+        let missing = Passwords::read(Path::new("/nonexistent/password"), |_| false).unwrap_err();
         assert!(missing.to_string().contains("/nonexistent/password"));
     }
 }

@@ -1,7 +1,7 @@
 //! Network policies, applied to the pods and nodes of the inventory.
 //!
-//! [`enforcement`] collects the inputs from [`watch`] or [`files`] and has the result enforced by
-//! [`keeper`]. All else is pure.
+//! [`enforcement`] collects the inputs from [`watch`], [`files`] and [`published`], and has the
+//! result enforced by [`keeper`]. All else is pure.
 
 mod compiled;
 pub mod enforcement;
@@ -10,11 +10,13 @@ pub(crate) mod follow;
 pub mod keeper;
 pub mod lookups;
 pub(crate) mod manifests;
+pub mod published;
 pub mod question;
 mod records;
 pub(crate) mod resolvers;
 pub mod reuse;
 pub mod rules;
+pub(crate) mod sources;
 pub mod trial;
 mod unread;
 mod veth_filters;

@@ -120,6 +120,9 @@ pub enum Ended {
     /// The router has to hand over to one that chooses the MTU again.
     #[error("a new peer changes the pods' MTU")]
     Mtu,
+    /// The router has to hand over to one that enforces them.
+    #[error("this host has got its first policies")]
+    Policies,
     /// The router has to start again.
     #[error("the cluster has another range")]
     Range,

@@ -203,8 +203,17 @@ pub fn load_or_last(
     })
 }
 
-/// Validation reports an invalid name.
-fn network_of(flags: &Options) -> Network {
+/// The path of one of a network's files: `/etc/weft/NAME`, or `/etc/weft/NETWORK.NAME` for an
+/// additional network.
+pub fn beside_file(network: &Network, name: &str) -> PathBuf {
+    match network.is_default() {
+        true => network.file().with_file_name(name),
+        false => network.file().with_extension(name),
+    }
+}
+
+/// The network that flags select. Validation reports an invalid name.
+pub fn network_of(flags: &Options) -> Network {
     let name = flags.text("network");
     name.and_then(|name| name.parse().ok()).unwrap_or_default()
 }
@@ -283,7 +292,9 @@ pub fn of_service(network: &Network) -> Option<Settings> {
         .map(|all| all.state_dir)
         .or_else(|| state_dir(&given))?;
     let last = stored_in(&StateFile::HostSettings.path(&dir))?;
-    validate::validate(&last, "node", Vec::new()).ok()
+    let mut last = validate::validate(&last, "node", Vec::new()).ok()?;
+    last.is_of_host = file.is_none_or(|file| file == network.file());
+    Some(last)
 }
 
 /// The settings of this node's last start in Kubernetes.

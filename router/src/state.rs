@@ -1,6 +1,7 @@
 //! The state directory: its small files, its lock and the node's identity.
 
 pub mod copied;
+mod defaults;
 mod dir;
 pub mod durable;
 mod file;
@@ -12,6 +13,7 @@ pub(crate) mod small_disk;
 
 use std::time::Duration;
 
+pub use defaults::Defaults;
 pub use dir::StateDir;
 pub use file::StateFile;
 

@@ -26,9 +26,6 @@ use node::Targets;
 use node::links::{LinkTable, Vtep, VtepUse};
 use wire::{Encapsulation, Link, LinkKey, PeerId, Protection};
 
-/// Control connections notice within this time of the link's failure that a peer has lost power.
-const GOSSIP_LAG_SECS: u64 = 15;
-
 /// The inputs of a status.
 #[derive(Debug)]
 pub struct Reports<'a> {
@@ -121,7 +118,9 @@ pub fn assemble(reports: Reports<'_>) -> Status {
     peers.extend(targets);
     let roaming = reports.peers.iter().filter(|view| view.roaming);
     let roaming: BTreeSet<_> = roaming.map(|view| Some(view.id)).collect();
-    let off = peers.extract_if(.., |peer| roaming.contains(&peer.id) && is_off(peer));
+    // It reports the faults of its link itself.
+    let is_off = |peer: &PeerStatus| roaming.contains(&peer.id) && !peer.state.is_open();
+    let off = peers.extract_if(.., |peer| is_off(peer));
     let mut off: Vec<_> = off.collect();
     off.sort_by(|a, b| a.name.cmp(&b.name));
     let node_at = |address: Option<SocketAddr>| reports.inventory.node_at(address?.ip());
@@ -199,11 +198,6 @@ fn is_removed(peer: &PeerStatus, plan: &[IpamPeer]) -> bool {
         .any(|node| node.gone && node.name.as_str() == peer.name)
 }
 
-/// Whether a roaming peer is off. One that gossip still reaches is on, and its link has a fault.
-fn is_off(peer: &PeerStatus) -> bool {
-    !peer.state.is_open() && (peer.control_hops.is_none() || peer.since_secs < GOSSIP_LAG_SECS)
-}
-
 /// Whether the target leads to a peer that is already listed as unreachable.
 fn is_of_absent_peer(view: &TargetView, peers: &[PeerStatus]) -> bool {
     let (host, literal) = (view.target.host(), view.target.literal());
@@ -260,6 +254,7 @@ fn peer(
         control_via: view.via.as_ref().map(ToString::to_string),
         control_hops: view.hops.map(|hops| hops.try_into().unwrap_or(u32::MAX)),
         version: view.version.clone(),
+        roaming: view.roaming,
         state,
         reason,
         since_secs: link_views
@@ -379,6 +374,7 @@ fn unknown_target(view: &TargetView) -> Option<PeerStatus> {
         control_via: None,
         control_hops: None,
         version: None,
+        roaming: false,
         state,
         reason: view.reason.clone(),
         since_secs: 0,
@@ -448,6 +444,7 @@ fn vtep_peer(vtep: &Vtep, used: &VtepUse, links: &LinkMap<'_>, now: Duration) ->
         control_via: None,
         control_hops: None,
         version: None,
+        roaming: false,
         state: if link.is_some() {
             PeerState::Up
         } else {

@@ -11,6 +11,7 @@ fn weft(line: &[&str], env: &[(&str, &str)]) -> Output {
     Command::new(env!("CARGO_BIN_EXE_weft"))
         .args(line)
         .env_clear()
+        .env("WEFT_ALLOW_ANYONE", "true")
         .envs(env.iter().copied())
         .output()
         .unwrap()
@@ -331,7 +332,13 @@ fn verb_ends_quietly_without_a_reader() {
     let output = run(&["doctor"]);
     assert_eq!(stderr(&output), "");
     assert_eq!(output.status.signal(), Some(13), "SIGPIPE, as for `ls`");
-    let output = run(&["run", "--check", "--config=/dev/null", "--name=a"]);
+    let output = run(&[
+        "run",
+        "--check",
+        "--config=/dev/null",
+        "--name=a",
+        "--allow-anyone",
+    ]);
     assert_eq!(
         (stderr(&output).as_str(), output.status.code()),
         ("", Some(0))
@@ -347,6 +354,34 @@ fn full_disk_is_reported_in_one_line() {
     let output = output.unwrap();
     assert_eq!(output.status.code(), Some(1));
     assert!(stderr(&output).contains("cannot write the output: No space left"));
+}
+
+#[test]
+fn new_host_needs_a_password_or_the_wish_to_be_open() {
+    let (state, password) = (
+        tempfile::tempdir().unwrap(),
+        file("a password that is long enough"),
+    );
+    let run = |more: &[&str]| {
+        let env = [
+            ("WEFT_ALLOW_ANYONE", ""),
+            ("WEFT_STATE_DIR", state.path().to_str().unwrap()),
+        ];
+        weft(
+            &[&["run", "--config=/dev/null", "--name=a"], more].concat(),
+            &env,
+        )
+    };
+    for refused in [run(&[]), run(&["--check"])] {
+        assert_eq!(refused.status.code(), Some(64));
+        assert!(stderr(&refused).contains("weft init"), "{refused:?}");
+    }
+    let password = format!("--password-file={}", password.path().display());
+    for flag in ["--allow-anyone", "--kubernetes", &password] {
+        assert!(run(&["--check", flag]).status.success(), "{flag}");
+    }
+    std::fs::write(state.path().join("identity.key"), "").unwrap();
+    assert!(run(&["--check"]).status.success());
 }
 
 #[test]

@@ -84,7 +84,7 @@ impl Status {
         let peers = self
             .peers
             .iter()
-            .filter(|peer| !self.is_refused(peer))
+            .filter(|peer| !peer.roaming && !self.is_refused(peer))
             .filter_map(|peer| {
                 let unanswered = self.is_unanswered(peer);
                 unreachable(peer, self.node_at(peer), starting, unanswered)

@@ -14,7 +14,7 @@ pub enum MembersRequest {
         /// Their names. With none, only the tokens end.
         names: Vec<PeerName>,
     },
-    /// Makes a member the admin, for this node only.
+    /// Makes a member the admin: for all members if this node is the admin, otherwise for itself.
     Admin {
         /// Its name.
         name: PeerName,
@@ -42,6 +42,19 @@ pub struct Members {
     pub is_admin: bool,
     /// The other members, ordered by name.
     pub others: Vec<Member>,
+    /// Further members, which have left or were off for long. They may return.
+    #[serde(default)]
+    pub absent: Vec<PeerName>,
+    /// Whether there is a member list. Otherwise the password alone admits a host.
+    #[serde(default)]
+    pub has_list: bool,
+}
+
+impl Members {
+    /// Whether another member has this name.
+    pub fn has(&self, name: &PeerName) -> bool {
+        self.absent.contains(name) || self.others.iter().any(|member| member.name == *name)
+    }
 }
 
 /// Another member.

@@ -231,7 +231,8 @@ impl<'a> Nodes<'a> {
                     ),
                     (false, true) => format!(
                         "{reason}. Check that the node and its router run, and that no firewall \
-                         blocks them. If it is permanently gone: weft rmpeer {node}"
+                         blocks them. If it is permanently gone: weft remove {node}, or in \
+                         Kubernetes, delete its Node"
                     ),
                     (false, false) => {
                         format!("{reason}. Check the firewalls and routes between these nodes")

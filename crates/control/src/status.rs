@@ -63,7 +63,7 @@ pub struct Status {
     /// The cordoned nodes without pods that are out of reach. `peers` lacks them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub drained: Vec<String>,
-    /// The roaming hosts that are off. `peers` lacks them.
+    /// The roaming hosts that are off, or have no link. `peers` lacks them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub off: Vec<PeerStatus>,
     /// The move from another pod network. `None` without `--migrate-from`.
@@ -145,6 +145,9 @@ pub struct NodeStatus {
     /// Whether it connects to nodes that it learns from others.
     #[serde(default)]
     pub discovery: bool,
+    /// The pod of the router, once that has passed the trial of an update, or needs none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub started_pod: Option<String>,
     /// Whether it is often off (`--roaming`).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub roaming: bool,
@@ -215,6 +218,9 @@ pub struct OverlayStatus {
     pub password_required: bool,
     /// Whether pods' frames are encrypted between nodes.
     pub encrypted: bool,
+    /// Whether they are at least between public addresses.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub encrypts_public: bool,
     /// Networks without encryption, if both sides list them.
     #[serde(default)]
     pub trusted_subnets: Vec<IpNet>,
@@ -291,6 +297,9 @@ pub struct PeerStatus {
     /// Its software version.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<String>,
+    /// Whether it is often off (`--roaming`). The faults of its link are then not this node's.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub roaming: bool,
     /// Whether frames are sent to it.
     pub state: PeerState,
     /// Why it is not up, or does not use the best path.

@@ -64,6 +64,8 @@ impl Launch {
         let is_setting = |name: &OsStr| starts(name, "WEFT_") || starts(name, "KUBERNETES_");
         let others = env::vars_os().filter(|(name, _)| !is_setting(name));
         command.args(args).env_clear().envs(others);
+        // Its nodes are in namespaces of their own, and each gets its policies from the caller.
+        command.envs([("WEFT_ALLOW_ANYONE", "on"), ("WEFT_ADMIN_POLICIES", "off")]);
         // Ctrl-C is for the caller, which then stops its routers in order.
         command.process_group(0);
         let dir = dir.to_owned();

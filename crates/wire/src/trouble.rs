@@ -121,6 +121,8 @@ troubles! {
         "policies by DNS name deny too much: the router cannot read DNS answers, knows no resolver, or has no room for a pod's answers";
     PolicyFiles, "policy_files", "some network policies cannot be read",
         "a file in `--policies` is invalid, unreadable or misnamed";
+    PoliciesDiffer, "policies_differ", "",
+        "this host does not enforce the admin's policies as they are, or ignores files of its own. The message has the remedy";
     PodsNotAnnounced, "pods_not_announced", "",
         "this node has too many pods or labels to announce, so its peers' policies do not know some pods";
     ForwardingUnclear, "forwarding_unclear", "",
@@ -206,7 +208,7 @@ troubles! {
     NotAllowed, "not_allowed", "",
         "one node's `--allow-identity` or member list excludes the other, or the two disagree about the admin";
     NotMember, "not_member", "this host is not a member",
-        "this host was removed, or has joined with a replaced token. Join with a new one";
+        "this host was removed or restored, or has joined with a replaced token. Join with a new one";
     OtherNetwork, "other_network", "",
         "nodes differ in `--vni`";
     OtherVersion, "other_version", "",
@@ -216,7 +218,7 @@ troubles! {
     PasswordMissing, "password_missing", "",
         "the password is unavailable, so the node uses its stored key or waits";
     PasswordComment, "password_comment", "",
-        "a password looks like a comment, so others may guess it";
+        "a password looks like a placeholder or has a mistake of copying, so others may guess or lack it";
     PasswordSecret, "password_secret", "",
         "new nodes cannot read the Secret `weft-password`. Apply `deploy/weft.yaml` again";
     PasswordRefused, "password_refused", "other nodes refuse this node's password",

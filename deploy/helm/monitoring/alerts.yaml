@@ -412,6 +412,14 @@ spec:
           annotations:
             summary: '{{ $labels.instance }}: some network policies cannot be read'
             description: 'a file in `--policies` is invalid, unreadable or misnamed. `weft status` on the node has the details.'
+        - alert: WeftPoliciesDiffer
+          expr: weft_conditions{condition="policies_differ"} > 0
+          for: 5m
+          labels:
+            severity: warning
+          annotations:
+            summary: '{{ $labels.instance }}: policies differ'
+            description: 'this host does not enforce the admin''s policies as they are, or ignores files of its own. The message has the remedy. `weft status` on the node has the details.'
         - alert: WeftPodsNotAnnounced
           expr: weft_conditions{condition="pods_not_announced"} > 0
           for: 5m
@@ -755,7 +763,7 @@ spec:
             severity: critical
           annotations:
             summary: '{{ $labels.instance }}: this host is not a member'
-            description: 'this host was removed, or has joined with a replaced token. Join with a new one. `weft status` on the node has the details.'
+            description: 'this host was removed or restored, or has joined with a replaced token. Join with a new one. `weft status` on the node has the details.'
         - alert: WeftOtherNetwork
           expr: weft_conditions{condition="other_network"} > 0
           for: 5m
@@ -795,7 +803,7 @@ spec:
             severity: warning
           annotations:
             summary: '{{ $labels.instance }}: password comment'
-            description: 'a password looks like a comment, so others may guess it. `weft status` on the node has the details.'
+            description: 'a password looks like a placeholder or has a mistake of copying, so others may guess or lack it. `weft status` on the node has the details.'
         - alert: WeftPasswordSecret
           expr: weft_conditions{condition="password_secret"} > 0
           for: 5m

@@ -231,7 +231,7 @@ impl AllocateError {
                 format!(
                     "check with weft ps on {owner} whether a container uses it, and that both nodes \
                     are connected. If {owner} is permanently powered off, delete its Node or run weft \
-                    rmpeer {owner}"
+                    remove {owner}"
                 )
             }
             Self::AddressInBlock { owner, fixed, .. } => match fixed {
@@ -243,18 +243,18 @@ impl AllocateError {
             }
             Self::NotAdmitted { .. } => {
                 "connect this node to one that allocates addresses, or start all of them; remove nodes \
-                that are permanently gone with weft rmpeer"
+                that are permanently gone with weft remove, or delete their Nodes"
                     .to_owned()
             }
             Self::Unconfirmed { .. } => {
-                "connect this node to them; remove nodes that are permanently gone with weft rmpeer".to_owned()
+                "connect this node to them; remove nodes that are permanently gone with weft remove, or delete their Nodes".to_owned()
             }
             Self::BlockFull { waiting, .. } => {
                 let names: Vec<&str> = waiting.iter().take(SHOWN).map(PeerName::as_str).collect();
                 format!("more are available once {} answers", names.join(" or "))
             }
             Self::HeldByAbsent { node, .. } => {
-                format!("start it. If it is permanently gone, delete its Node or run weft rmpeer {node}")
+                format!("start it. If it is permanently gone, delete its Node or run weft remove {node}")
             }
             Self::HeldByRemoved { nodes, .. } => {
                 let names: Vec<&str> = nodes.iter().map(PeerName::as_str).collect();

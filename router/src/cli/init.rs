@@ -4,10 +4,11 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use anyhow::{anyhow, bail};
-use control::{Network, Ranges, Status, first_few};
+use control::{MembersRequest, Network, Ranges, Status, first_few};
 use wire::PeerName;
 
 use super::setup::{Setup, change, token};
+use crate::driver::members;
 use crate::settings::{Draft, Options, Settings};
 
 /// Time limit for the router to become ready.
@@ -54,6 +55,9 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
         setup.use_password(&token::new_password()?)?;
     }
     setup.validate()?;
+    // A network that runs on its password alone goes on so, and its tokens stay valid.
+    let is_founding = !setup.is_member() || members::mark(&args.network).exists();
+    setup.has_list = (is_founding && setup.settings.peers.is_empty()).then_some(true);
     let (settings, is_member) = (&setup.settings, setup.is_member());
     let may_start = is_member || settings.seeds.contains(&settings.name);
     if let Some(peer) = settings.peers.first().filter(|_| !may_start) {
@@ -63,11 +67,17 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
             args.network.file().display()
         );
     }
-    let token = match args.hide_token {
-        true => "TOKEN".to_owned(),
-        false => setup.token(None)?,
-    };
     change::apply(&setup, |change| {
+        change.wait(READINESS_TIMEOUT, |_| Ok(Ok(())))?;
+        let client = setup.client().patient();
+        let is_new = setup.has_list.is_some() && !client.members()?.has_list;
+        if is_new {
+            client.change_members(&MembersRequest::Remove { names: Vec::new() })?;
+        }
+        let token = match args.hide_token {
+            true => "TOKEN".to_owned(),
+            false => setup.token(None)?,
+        };
         // The token is needed most while other hosts are missing.
         let status = change.wait(READINESS_TIMEOUT, |status| {
             if status.node.left {
@@ -92,7 +102,7 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
         let first = addresses
             .first()
             .map_or_else(|| "ADDRESS".to_owned(), IpAddr::to_string);
-        let verb = if is_member {
+        let verb = if is_member && !is_new {
             "This host is already in"
         } else {
             "Created"
@@ -112,10 +122,11 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
         if let Some(file) = settings
             .password_file
             .as_ref()
-            .filter(|_| had_password && !is_member)
+            .filter(|_| had_password && is_new)
         {
             text += &format!(
-                "\nUsed the existing password in {}, so earlier tokens stay valid.",
+                "\nUsed the existing password in {}. Earlier tokens admit nobody, so each host has \
+                 to join with this one.",
                 file.display()
             );
         }

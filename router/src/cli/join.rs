@@ -1,5 +1,6 @@
 //! `weft join`: adds this host to a network, and checks that packets pass.
 
+mod calls;
 mod members;
 
 use std::io::{self, IsTerminal as _, Read as _};
@@ -26,6 +27,7 @@ use super::test::{failures, millis};
 use crate::settings::{Endpoint, Settings};
 use crate::shared::random;
 use crate::state::named_file;
+use calls::Calls;
 use members::{Outdated, Visit};
 
 /// Largest token file in bytes.
@@ -38,7 +40,8 @@ const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// Flags of `weft join`.
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
-    /// Any host of the network
+    /// Any host of the network. If it cannot be dialled, run weft connect there with this host's
+    /// address
     #[arg(value_name = "HOST[:PORT]")]
     address: String,
 
@@ -114,11 +117,16 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
 
     let mut setup = Setup::read(network, args.name.as_ref())?;
     let untouched = |error: anyhow::Error| anyhow!("{error:#}\nThis host is as it was.");
+    let mut contact = Contact {
+        target: &target,
+        timeout: args.timeout,
+        has_called: false,
+    };
     let secrets = match &token.access {
         Access::Lasting(secrets) => secrets.clone(),
         Access::Expiring(sealed) => {
             let redeem = |visit: &Visit<'_>| visit.redeem(sealed);
-            let redeemed = await_host(&target, &setup, args.timeout, "an answer", redeem);
+            let redeemed = contact.ask(&setup, "an answer", redeem);
             redeemed
                 .or_else(|error| own_secrets(&setup, error))
                 .map_err(untouched)?
@@ -134,6 +142,8 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
         setup.draft.set("roaming", true);
     }
     let is_member = setup.is_member();
+    let has_list = secrets.invitation.is_some();
+    setup.has_list = (has_list || !is_member).then_some(has_list);
     // Without a peer at its first start, the router would start its own range.
     if !is_member && !setup.settings.peers.contains(&target) {
         let peers = setup.settings.peers.iter().chain([&target]);
@@ -153,11 +163,12 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
             Ok(census) => visit.check_name(&census),
             Err(why) => Ok(Err(why)),
         };
-        await_host(&target, &setup, args.timeout, &awaited, check).map_err(untouched)?;
+        contact.ask(&setup, &awaited, check).map_err(untouched)?;
     }
     let is_connected = is_member && setup.running.as_ref().is_some_and(has_peer);
     let join = Join {
         setup: &setup,
+        is_called: contact.has_called,
         target,
         // A connected member needs none, and that of a former admin would bring it back.
         invitation: secrets.invitation.filter(|_| !is_connected),
@@ -234,41 +245,77 @@ fn renew(target: &Endpoint, setup: &mut Setup, secrets: &Secrets) -> anyhow::Res
     }
 }
 
-/// Repeats `ask` until the other host answers, before anything changes here.
-fn await_host<T>(
-    target: &Endpoint,
-    setup: &Setup,
+/// The member that is asked before anything changes here.
+struct Contact<'a> {
+    target: &'a Endpoint,
     timeout: Duration,
-    awaited: &str,
-    ask: impl Fn(&Visit<'_>) -> anyhow::Result<Progress<T>>,
-) -> anyhow::Result<T> {
-    let (started, mut has_told) = (Instant::now(), false);
-    let (Endpoint { host, port }, settings) = (target, &setup.settings);
-    let visit = |stream| Visit {
-        stream,
-        host,
-        settings,
-    };
-    loop {
-        let (error, awaited) = match dial(target, settings) {
-            Ok(stream) => match ask(&visit(stream))? {
-                Ok(answer) => return Ok(answer),
-                Err(why) => (why, awaited.to_owned()),
-            },
-            Err(_) if nix::unistd::gethostname()?.eq_ignore_ascii_case(host) => bail!(
-                "{host} is this host's own name: use the other host's IP address, and --name if it \
-                 has the same name"
-            ),
-            Err(why) => (why, format!("TCP {port}")),
+    /// Whether the last answer has come on a member's own call.
+    has_called: bool,
+}
+
+impl Contact<'_> {
+    /// Repeats `ask` until the target answers, or a member that calls.
+    fn ask<T>(
+        &mut self,
+        setup: &Setup,
+        awaited: &str,
+        ask: impl Fn(&Visit<'_>) -> anyhow::Result<Progress<T>>,
+    ) -> anyhow::Result<T> {
+        let (started, mut has_told) = (Instant::now(), false);
+        let (Endpoint { host, port }, settings) = (self.target, &setup.settings);
+        let visit = |stream| Visit {
+            stream,
+            host,
+            settings,
         };
-        ensure!(started.elapsed() < timeout, error);
-        if !std::mem::replace(&mut has_told, true) {
-            let timeout = humantime::format_duration(timeout);
-            print_error(format_args!(
-                "waiting up to {timeout} for {awaited} on {host}"
-            ));
+        let (mut calls, mut last_call) = (None, String::new());
+        loop {
+            // A removed host may call too, so a refusal ends nothing.
+            if let Some(Ok(stream)) = calls.as_ref().map(Calls::take) {
+                match ask(&visit(stream)).unwrap_or_else(|error| Err(format!("{error:#}"))) {
+                    Ok(answer) => {
+                        self.has_called = true;
+                        return Ok(answer);
+                    }
+                    Err(why) => last_call = format!("\nThe last host that has called: {why}"),
+                }
+            }
+            let dialled = dial(self.target, settings).and_then(|stream| {
+                let ends = [stream.local_addr(), stream.peer_addr()].map(|end| end.ok());
+                let [own, other] = ends.map(|end| end.map(|end| end.ip()));
+                let is_own_port = calls.is_some() && own == other && *port == settings.control_port;
+                let myself = || format!("{host} is this host: run weft join on the other hosts");
+                (!is_own_port).then_some(stream).ok_or_else(myself)
+            });
+            let (error, awaited) = match dialled {
+                Ok(stream) => match ask(&visit(stream))? {
+                    Ok(answer) => return Ok(answer),
+                    Err(why) => (why, awaited.to_owned()),
+                },
+                Err(_) if nix::unistd::gethostname()?.eq_ignore_ascii_case(host) => bail!(
+                    "{host} is this host's own name: use the other host's IP address, and --name if \
+                     it has the same name"
+                ),
+                Err(why) => {
+                    calls = calls.or_else(|| Calls::listen(settings).ok());
+                    let stop = calls.as_ref().map_or(", stop weft here", |_| "");
+                    let flag = settings.network.flag();
+                    let why = format!(
+                        "{why}\nIf {host} is behind NAT{stop}, run weft connect{flag} there with \
+                         this host's address, and repeat this command.{last_call}"
+                    );
+                    (why, format!("TCP {port}"))
+                }
+            };
+            ensure!(started.elapsed() < self.timeout, error);
+            if !std::mem::replace(&mut has_told, true) {
+                let timeout = humantime::format_duration(self.timeout);
+                print_error(format_args!(
+                    "waiting up to {timeout} for {awaited} on {host}"
+                ));
+            }
+            sleep(Duration::from_millis(500));
         }
-        sleep(Duration::from_millis(500));
     }
 }
 
@@ -306,6 +353,8 @@ fn has_peer(status: &Status) -> bool {
 struct Join<'a> {
     setup: &'a Setup,
     target: Endpoint,
+    /// Whether the target cannot be dialled, and a member has called instead.
+    is_called: bool,
     invitation: Option<Invitation>,
     /// Whether the router has yet to read a new password.
     is_renewal: bool,
@@ -331,6 +380,8 @@ impl Join<'_> {
         };
         let undone = if link.is_err() && before.node.left {
             client.leave().map(drop)
+        } else if self.is_called && link.is_ok() {
+            client.forget_peers(&ForgetRequest { targets }).map(drop)
         } else if is_new && !(link.is_ok() && client.status().is_ok_and(is_found)) {
             if link.is_ok() {
                 print_error(format_args!(

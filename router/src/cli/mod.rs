@@ -35,6 +35,7 @@ mod rmpeer;
 mod router;
 mod run;
 mod setup;
+mod started;
 mod status;
 mod terminal;
 mod test;
@@ -113,6 +114,9 @@ enum Verb {
     /// Print what a removal from a Kubernetes cluster has to record
     #[command(hide = true)]
     PlanRemoval(plan_removal::Args),
+    /// Succeed if the router of this pod has passed its trial
+    #[command(hide = true)]
+    Started(router::RouterArgs),
     /// Free the addresses of a node that is gone. Unlike weft remove, this does not keep it out
     Rmpeer(rmpeer::Args),
     /// Check that pods and nodes reach each other, between all nodes of the cluster
@@ -236,6 +240,7 @@ fn run(verb: Verb) -> ExitCode {
         Verb::Report(args) => exit_status(report::run(&args)),
         Verb::InstallCni(args) => cni::install(&args),
         Verb::UninstallCni(args) => cni::uninstall(&args),
+        Verb::Started(args) => exit_status(started::run(&args)),
         Verb::ProtectDocker(args) => exit_status(protect_docker::run(&args)),
         Verb::Uninstall(args) => exit_status(uninstall::run(&args)),
         Verb::InstallManual(args) => manual::run(&args, Cli::command()),

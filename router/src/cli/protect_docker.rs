@@ -10,7 +10,9 @@ use hostnet::nft::Nft;
 use crate::docker::api::{Docker, SOCKET};
 use crate::docker::protection;
 use crate::docker::state::DockerState;
+use crate::driver::members;
 use crate::host::{Dockerd, unreachable};
+use crate::policies::published;
 use crate::rules::OtherGate;
 use crate::rules::keeper;
 use crate::settings::{self, Options, Settings};
@@ -56,7 +58,8 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
     );
     let networks = protection::networks().into_iter().chain([network.clone()]);
     let mut last = networks.filter_map(|network| settings::of_service(&network));
-    let last = last.find(|last| last.bridge == bridge);
+    let mut last = last.find(|last| last.bridge == bridge);
+    last.iter_mut().for_each(published::adopt);
     if args.now || Netlink::open()?.link(&bridge)?.is_some() {
         let ports = Netlink::open()?.links()?.into_iter().map(|link| link.name);
         let gated = last.as_ref().and_then(|last| {
@@ -77,7 +80,9 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
         protection::has_systemd(),
         "systemd does not run this host: run `weft protect-docker --now` before Docker starts"
     );
-    protection::install(&bridge, Some(&network))
+    protection::install(&bridge, Some(&network))?;
+    // The router's service runs this before each start, and may not write there itself.
+    members::keep_mark(&network)
 }
 
 fn default_bridge(network: &Network) -> String {

@@ -49,6 +49,11 @@ impl RouterArgs {
             && settings().is_ok_and(|settings| !settings.state_dir.exists())
     }
 
+    /// Whether the flags select nothing but the default network's router.
+    pub(super) fn is_default(&self) -> bool {
+        self.socket() == Network::default().socket()
+    }
+
     /// The network that is named, or else the one in whose directory the socket is.
     pub(super) fn implied_network(&self) -> Network {
         let of_socket = || {

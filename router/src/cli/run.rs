@@ -1,5 +1,7 @@
 //! `weft run`: runs the router in the foreground until a signal stops it.
 
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsString;
 use std::io::{self, Write as _};
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -11,6 +13,7 @@ use super::{EXIT_USAGE, print_error};
 use crate::daemon::{self, Failure, Stop};
 use crate::password::host::{self, HostPassword};
 use crate::password::{self, PasswordError, Passwords};
+use crate::policies::{files, published};
 use crate::settings::{self, Options, Settings};
 use crate::supervisor::{CRASHED, LastError, Origin, RESTARTS, Role, supervise};
 
@@ -36,7 +39,8 @@ pub(super) struct Args {
     #[arg(long, env = "WEFT_CONFIG", value_name = "FILE")]
     config: Option<PathBuf>,
 
-    /// Check the settings, print them as a configuration file, and exit
+    /// Check the settings, the service's variables and the policies; print the settings as a
+    /// configuration file, and exit
     #[arg(long)]
     check: bool,
 
@@ -52,9 +56,9 @@ pub(super) struct Args {
     options: Options,
 }
 
-pub(super) fn run(args: Args) -> ExitCode {
+pub(super) fn run(mut args: Args) -> ExitCode {
     // Before anything else can read it, start a thread or print the environment.
-    let password = match hostnet::environment::take(password::VARIABLE) {
+    let mut password = match hostnet::environment::take(password::VARIABLE) {
         Ok(password) => password,
         Err(error) => {
             print_error(format_args!("cannot take {}: {error}", password::VARIABLE));
@@ -70,6 +74,23 @@ pub(super) fn run(args: Args) -> ExitCode {
     };
     let host_name = nix::unistd::gethostname().unwrap_or_default();
     let host_name = host_name.to_string_lossy();
+    let network = settings::network_of(&args.options);
+    let is_of_host = |config: &Option<PathBuf>| {
+        let config = config.as_ref().filter(|path| !path.is_empty());
+        config.is_none_or(|path| *path == network.file())
+    };
+    // The service gets these from systemd. A supervisor checks for a reload, which reads none.
+    let mut of_service = BTreeMap::new();
+    if args.check && !args.replace && is_of_host(&args.config) {
+        of_service = settings::unit_variables(&network);
+        args.options = args.options.or(Options::of_variables(&of_service));
+        args.config = args
+            .config
+            .or(of_service.get("WEFT_CONFIG").map(PathBuf::from));
+        password = password.or(of_service.get(password::VARIABLE).map(OsString::from));
+    }
+    let is_of_host = is_of_host(&args.config);
+    let environment = (!of_service.is_empty()).then(|| settings::environment_file(&network));
     let (before, failure) = origin.failed_reload().unzip();
     let config = before.or(args.config);
     let config = config.filter(|path| !path.is_empty());
@@ -96,9 +117,16 @@ pub(super) fn run(args: Args) -> ExitCode {
                 daemon::report_failed_start(&node, &error.to_string());
             }
             print_error(error);
+            if let Some(file) = environment {
+                print_error(format_args!(
+                    "the variables include those in {}",
+                    file.display()
+                ));
+            }
             return ExitCode::from(EXIT_USAGE);
         }
     };
+    settings.is_of_host = is_of_host;
     // The file may name the network.
     node.take_if(|_| settings.is_second_network());
     if let Some(error) = failure {
@@ -117,12 +145,21 @@ pub(super) fn run(args: Args) -> ExitCode {
         print_error(error);
         return ExitCode::from(EXIT_USAGE);
     }
+    let refusal = host::check_open(&settings, password.is_some()).err();
     let variables = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
-    let mut misspelt = settings::misspelt(variables);
+    let variables = BTreeSet::from_iter(variables.chain(of_service.into_keys()));
+    let mut misspelt = settings::misspelt(variables.into_iter());
     misspelt.extend(settings::skipped_variable(&settings.network));
     if args.check {
         misspelt.iter().for_each(print_error);
-        return check(&settings, password.is_some());
+        let checked = check(settings.clone(), password.clone(), environment);
+        if refusal.is_none() {
+            return checked;
+        }
+    }
+    if let Some(refusal) = refusal {
+        print_error(refusal);
+        return ExitCode::from(EXIT_USAGE);
     }
     crate::log::start(&settings.log_level);
     if let Some(error) = &settings.refused {
@@ -186,14 +223,30 @@ pub(super) fn run(args: Args) -> ExitCode {
 }
 
 /// Reads the same files as a start would, and prints the settings.
-fn check(settings: &Settings, has_variable: bool) -> ExitCode {
+fn check(
+    mut settings: Settings,
+    variable: Option<Zeroizing<String>>,
+    environment: Option<PathBuf>,
+) -> ExitCode {
+    published::adopt(&mut settings);
+    let (settings, has_variable) = (&settings, variable.is_some());
     if let Some(file) = &settings.password_file
-        && let Err(error) = Passwords::read(file)
+        && let Err(error) = Passwords::read_for(file, &settings.state_dir)
     {
         print_error(format_args!(
             "{error}: create the file, or remove --password-file"
         ));
         return ExitCode::from(EXIT_USAGE);
+    }
+    if let Some(Err(error)) = variable.map(|text| Passwords::parse(&text, password::VARIABLE)) {
+        print_error(error);
+        return ExitCode::from(EXIT_USAGE);
+    }
+    // A router starts in spite of these.
+    let default = settings.default_policies().filter(|path| path.exists());
+    for directory in settings.policies.iter().chain(&default) {
+        let problems = files::problems(directory).into_iter();
+        problems.for_each(|problem| print_error(format_args!("warning: {problem}")));
     }
     let of_cluster = settings.password_secret.is_some() && settings.vteps.is_empty();
     let has_password = has_variable || settings.password_file.is_some() || of_cluster;
@@ -216,6 +269,9 @@ fn check(settings: &Settings, has_variable: bool) -> ExitCode {
         .filter(|_| settings.inherits_password)
     {
         text.insert_str(0, &format!("# Uses the host's password_file, {file:?}.\n"));
+    }
+    if let Some(file) = environment {
+        text.insert_str(0, &format!("# Includes the variables in {file:?}.\n"));
     }
     match io::stdout().write_all(text.as_bytes()) {
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {

@@ -39,6 +39,8 @@ pub(super) struct Setup {
     pub passwords: Option<Passwords>,
     /// See [`Passwords::mistake`].
     pub mistake: Option<String>,
+    /// Whether the network has a [member list](members::mark), if this command learns that.
+    pub has_list: Option<bool>,
     /// Where to write the password, if it is new.
     new_password_file: Option<PathBuf>,
     /// The configuration file as it was read.
@@ -95,9 +97,10 @@ impl Setup {
                 Some(Passwords::parse(text, &environment)?),
                 format!("{} in {environment}", password::VARIABLE),
             ),
-            (None, file) if file.exists() => {
-                (Some(Passwords::read(&file)?), file.display().to_string())
-            }
+            (None, file) if file.exists() => (
+                Some(Passwords::read_for(&file, &settings.state_dir)?),
+                file.display().to_string(),
+            ),
             (None, _) => (None, String::new()),
         };
         let running = match Client::new(&settings.socket, DEADLINE).status() {
@@ -112,6 +115,7 @@ impl Setup {
             running,
             mistake: passwords.as_ref().and_then(|all| all.mistake(&place)),
             passwords,
+            has_list: None,
             new_password_file: None,
             _lock: lock,
         };
@@ -220,7 +224,7 @@ impl Setup {
     /// Whether the host has a password, and this is not one of its lines.
     pub(super) fn has_other_password(&self, password: &str) -> bool {
         let own = self.passwords.as_ref();
-        own.is_some_and(|own| own.text().lines().all(|own| own != password))
+        own.is_some_and(|own| !own.contains(password))
     }
 
     /// Replaces the password of a member that has missed its change.
@@ -331,9 +335,10 @@ impl Setup {
             bail!("the network {network} has no password on this host: run weft init{flag}");
         };
         let members = members::load(&self.settings.state_dir);
+        let needs_list = members.list().is_some() || members::mark(network).exists();
         ensure!(
-            members.list().is_none() || members.invitation().is_some(),
-            "this host was removed, or has not got the new token yet: run weft token{flag} on \
+            !needs_list || members.invitation().is_some(),
+            "this host was removed or restored, or has not got the new token yet: run weft token{flag} on \
              another host"
         );
         Ok(Secrets {
@@ -415,9 +420,6 @@ pub(super) fn firewall_commands(settings: &Settings, tcp: u16) -> String {
 
 /// The file that has the password, or will have it.
 fn password_file(settings: &Settings) -> PathBuf {
-    let default = || match settings.network.is_default() {
-        true => settings.network.file().with_file_name("password"),
-        false => settings.network.file().with_extension("password"),
-    };
+    let default = || settings::beside_file(&settings.network, "password");
     settings.password_file.clone().unwrap_or_else(default)
 }

@@ -2,10 +2,12 @@
 
 use std::time::Duration;
 
-use control::Network;
+use anyhow::Context as _;
+use control::{Client, Network};
 
-use super::remove;
+use super::router::DEADLINE;
 use super::setup::Setup;
+use super::{print_error, remove};
 
 /// Flags of `weft token`.
 #[derive(Debug, clap::Args)]
@@ -32,10 +34,20 @@ fn lifetime(text: &str) -> Result<Duration, String> {
 pub(super) fn run(args: &Args) -> anyhow::Result<()> {
     let setup = Setup::read(&args.network, None)?;
     if args.rotate {
-        let members = remove::sign(&setup.client().patient(), Vec::new())?;
+        let members = remove::sign(&setup.client().patient(), &args.network, Vec::new())?;
         // Standard output has only the token.
-        remove::report(&members, &args.network.flag(), super::print_error);
+        remove::report(&members, &args.network.flag(), print_error);
     }
     println!("{}", setup.token(args.ttl)?);
+    if args.rotate && args.network.is_default() {
+        // A former token has the password.
+        for network in remove::additional_networks() {
+            let client = Client::new(network.socket(), DEADLINE).patient();
+            let closed = client.members().map_err(Into::into);
+            let closed = closed.and_then(|all| remove::close(&client, &network, &all, print_error));
+            closed
+                .with_context(|| format!("former tokens may still open the network {network}"))?;
+        }
+    }
     Ok(())
 }

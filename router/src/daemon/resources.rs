@@ -16,7 +16,7 @@ use crate::http::socket::{self, SocketError};
 use crate::settings::Settings;
 use crate::state::identity::Identity;
 use crate::state::lock::Lock;
-use crate::state::{StateDir, copied, durable};
+use crate::state::{Defaults, StateDir, copied, durable};
 
 /// Interval between attempts to create the API socket.
 const BIND_INTERVAL: Duration = Duration::from_secs(1);
@@ -39,7 +39,11 @@ pub(super) struct Listeners {
 
 impl Resources {
     /// Takes the locks and opens the sockets.
-    pub(super) fn acquire(settings: &Settings, state: &StateDir) -> anyhow::Result<Self> {
+    pub(super) fn acquire(
+        settings: &Settings,
+        state: &StateDir,
+        defaults: Defaults,
+    ) -> anyhow::Result<Self> {
         let state_lock = Lock::of_state(&settings.state_dir)?;
         if let Some(dir) = settings.socket.parent() {
             socket::make_dir(dir)
@@ -61,10 +65,12 @@ impl Resources {
         })?;
         // Before the identity, with which the network is not new any more.
         crate::password::host::record(settings, state);
+        defaults.store(state);
         let identity = Identity::load_or_create(state)?;
+        let loopback = settings.is_metrics_local.then_some("lo");
         let listeners = Listeners {
-            metrics: listen(metrics_address(settings), "--metrics-address")?,
-            health: listen(settings.health_address, "--health-address")?,
+            metrics: listen(metrics_address(settings), loopback, "--metrics-address")?,
+            health: listen(settings.health_address, None, "--health-address")?,
             api: bind(&settings.socket)?,
         };
         Ok(Self {
@@ -98,9 +104,13 @@ pub(super) async fn api_socket(path: PathBuf, bound: Option<UnixListener>) -> Un
     }
 }
 
-fn listen(address: Option<SocketAddr>, flag: &str) -> anyhow::Result<Option<TcpListener>> {
+fn listen(
+    address: Option<SocketAddr>,
+    device: Option<&str>,
+    flag: &str,
+) -> anyhow::Result<Option<TcpListener>> {
     let listen = |address| {
-        driver::listen(address)
+        driver::listen(address, device)
             .with_context(|| format!("listen on {address}: choose another with {flag}"))
     };
     address.map(listen).transpose()

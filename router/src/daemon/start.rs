@@ -35,7 +35,7 @@ use crate::endpoints::{self, Attachments, Endpoints, Gateway, find_pods};
 use crate::handover::{HeldSockets, Owner, Supervisor, Vault};
 use crate::host::preflight::listen_address;
 use crate::host::{Host, Underlay};
-use crate::inventory::Inventory;
+use crate::inventory::{Inventory, Publication};
 use crate::kernel_path::vxlan::{self, KernelSwitch};
 use crate::kube::Cluster;
 use crate::kubernetes;
@@ -43,6 +43,7 @@ use crate::kubernetes::missed_removal;
 use crate::password::follow::StartPasswords;
 use crate::password::sessions;
 use crate::policies::enforcement::Enforcement;
+use crate::policies::published;
 use crate::reconcile::liveness::Loops;
 use crate::rules::PeerRoutes;
 use crate::rules::keeper;
@@ -399,7 +400,10 @@ impl Base {
         mesh.known = remembered.nodes();
         mesh.target_peers = remembered.target_peers();
         mesh.members = members::load(&settings.state_dir);
+        mesh.is_open = !has_password || settings.password_transition;
         if has_password && !settings.kubernetes {
+            mesh.needs_list = settings.is_of_host && members::mark(&settings.network).exists();
+            mesh.policies = published::stored(&settings.state_dir);
             // `weft init` sets no peer, and `weft join` one.
             match &settings.peers[..] {
                 [] if mesh.members.admin().is_none() => {
@@ -410,6 +414,9 @@ impl Base {
                 _ => {}
             }
         }
+        let publication =
+            Publication::new(identity.id, mesh.members.admin(), mesh.policies.clone());
+        self.inventory.set_publication(publication);
         if settings.discovery {
             mesh.remembered = remembered.addresses().to_vec();
         }

@@ -158,6 +158,7 @@ fn reporter(
         endpoints: Arc::clone(&router.endpoints),
         awaits_docker: Arc::default(),
         was_probed: false.into(),
+        is_on_trial: false.into(),
         http_dropped: Arc::default(),
         surveys_refused: 0.into(),
         inventory: router.base.inventory.clone(),
@@ -288,7 +289,22 @@ fn keep_policies(tasks: &mut Tasks, router: &Router) {
     let own = (&base.settings, &base.conditions);
     let node = (&router.node, &base.forwarder);
     let lost_tables = base.tables.lost.subscribe();
-    policies::follow::follow(tasks, own, &enforcement, &base.inventory, node, lost_tables);
+    let can_hand_over = router.notes.is_some();
+    policies::sources::follow(
+        tasks,
+        own,
+        &enforcement,
+        &router.node,
+        (&state, can_hand_over),
+    );
+    policies::follow::follow(
+        tasks,
+        &base.settings,
+        &enforcement,
+        &base.inventory,
+        node,
+        lost_tables,
+    );
     tasks.spawn(follow_denied(enforcement.clone()));
     tasks.spawn(async move {
         tokio::join!(

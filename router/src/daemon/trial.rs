@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use crate::handover::Supervisor;
 use crate::reconcile::Ended;
@@ -13,6 +13,8 @@ use crate::supervisor::Predecessor;
 use crate::supervisor::trial::{Loss, Trial};
 
 const INTERVAL: Duration = Duration::from_secs(1);
+/// Two intervals of the readiness probe.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Sets whether the password and the settings stay off the disk. The replaced router would return
 /// with them.
@@ -30,7 +32,6 @@ pub(super) async fn watch(
     state: StateDir,
 ) -> Ended {
     let mut trial = Trial::default();
-    // Without answers, kubelet would end both routers.
     let needs_probe = settings::has_moved_probes(&reporter.settings);
     while predecessor.is_in_pod || predecessor.is_waiting() {
         supervisor.keep_alive();
@@ -38,10 +39,6 @@ pub(super) async fn watch(
             Ok(status) => predecessor.baseline.losses(&status),
             Err(error) => vec![Loss::new("it has no status", &error.message)],
         };
-        if needs_probe && !reporter.was_probed.load(Relaxed) {
-            let remedy = "give the pod's probes the port of WEFT_HEALTH_ADDRESS";
-            losses.push(Loss::new("it gets no readiness probe", remedy));
-        }
         // The rollout has gone on to other nodes, which explains lost links.
         if !predecessor.is_waiting() {
             losses.retain(|loss| !loss.is_of_peer);
@@ -56,6 +53,20 @@ pub(super) async fn watch(
                 return Ended::Trial(format!("trial failed: {summary}\n{detail}"));
             }
         }
+    }
+    // Kubelet begins the other probes after that of the start.
+    reporter.is_on_trial.store(false, Relaxed);
+    let end = Instant::now() + PROBE_TIMEOUT;
+    // Without answers, it would end both routers.
+    while needs_probe && !reporter.was_probed.load(Relaxed) {
+        if Instant::now() >= end {
+            let remedy = "give the pod's probes the port of WEFT_HEALTH_ADDRESS";
+            return Ended::Trial(format!(
+                "trial failed: it gets no readiness probe\n{remedy}"
+            ));
+        }
+        supervisor.keep_alive();
+        tokio::time::sleep(INTERVAL).await;
     }
     tracing::info!("trial over");
     defer_files(&state, false);

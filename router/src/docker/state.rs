@@ -39,7 +39,7 @@ impl DockerState {
     /// See [`ContainerRules::is_gated`](crate::rules::ContainerRules::is_gated).
     pub fn is_gated(&self, settings: &Settings) -> bool {
         let follows_docker = !settings.kubernetes && settings.docker != DockerChoice::Off;
-        follows_docker && (settings.policies.is_some() || self.has_projects)
+        follows_docker && (settings.has_policies || self.has_projects)
     }
 
     /// The subnets of the [`OtherGate`](crate::rules::OtherGate).

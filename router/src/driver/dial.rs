@@ -82,6 +82,13 @@ async fn secure_dialled(
     let secured = async { secure(&mut stream, keys.channel(Side::Dialled)?, keys).await };
     match secured.await {
         Ok(encryption) => Ok(Transport { stream, encryption }),
+        Err(SecureError::Channel(error)) if error.is_joining() => {
+            let turned = reports.send(Report::Joining(stream, remote)).await;
+            turned.ignore("fails only when the router stops");
+            Err(DialError::Joining(format!(
+                "{remote}: weft join runs there"
+            )))
+        }
         Err(error) => {
             let text = format!("{remote}: {error}");
             let failure = match &error {

@@ -176,6 +176,12 @@ impl NodeHandle {
         }
     }
 
+    /// See [`Input::Publish`].
+    pub async fn publish(&self, policies: Vec<u8>) {
+        let input = node::Input::Mesh(Input::Publish(policies));
+        self.send(Request::Input(input)).await;
+    }
+
     /// Changes who is a member, and waits for the disk.
     pub(super) async fn change_members(
         &self,

@@ -15,11 +15,12 @@ const BACKLOG: i32 = 1024;
 /// Pause after a failure of the whole process, such as too many open files.
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// Listens on an address. `[::]` includes IPv4, whatever the machine's default is.
+/// Listens on an address. `[::]` includes IPv4, whatever the machine's default is. With a `device`,
+/// only on that one.
 ///
 /// # Errors
 /// The port is in use, or the address does not belong to this machine.
-pub fn listen(address: SocketAddr) -> io::Result<TcpListener> {
+pub fn listen(address: SocketAddr, device: Option<&str>) -> io::Result<TcpListener> {
     let socket = Socket::new(
         Domain::for_address(address),
         Type::STREAM,
@@ -29,6 +30,9 @@ pub fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     socket.set_reuse_address(true)?;
     if let IpAddr::V6(v6) = address.ip() {
         socket.set_only_v6(!v6.is_unspecified())?;
+    }
+    if let Some(device) = device {
+        socket.bind_device(Some(device.as_bytes()))?;
     }
     socket.set_nonblocking(true)?;
     socket.bind(&address.into())?;
@@ -41,7 +45,7 @@ pub fn listen(address: SocketAddr) -> io::Result<TcpListener> {
 /// # Errors
 /// See [`listen`].
 pub(super) fn bind(address: SocketAddr) -> anyhow::Result<TcpListener> {
-    listen(address).with_context(|| {
+    listen(address, None).with_context(|| {
         format!(
             "listen on {address} for other routers: stop the program that uses TCP port {}, or \
             choose another port with --control-port (or address with --listen)",

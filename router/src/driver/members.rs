@@ -1,16 +1,18 @@
 //! Stores who is a member, and lets the operator change it.
 
 use std::collections::BTreeSet;
-use std::path::Path;
+use std::fs;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use control::{ApiError, Member, MembersRequest, first_few};
+use anyhow::Context as _;
+use control::{ApiError, Member, MembersRequest, Network, first_few};
 use mesh::{Invitation, KnownNode, MemberChange, MemberError, Members, Mesh};
 use node::Node;
 use wire::PeerName;
 
 use super::NodeHandle;
-use crate::settings::Settings;
+use crate::settings::{self, Settings};
 use crate::shared::random;
 use crate::state::StateFile;
 
@@ -24,6 +26,28 @@ pub(crate) fn load(state_dir: &Path) -> Members {
         tracing::warn!(file = %file.display(), "damaged state file: continuing without it");
         Members::default()
     })
+}
+
+/// The file that says that a network has a member list. The list itself is in the state directory,
+/// which is not backed up. So after a restore, this file keeps the password alone from admitting a host.
+pub(crate) fn mark(network: &Network) -> PathBuf {
+    settings::beside_file(network, "members")
+}
+
+/// The content of the [`mark`].
+pub(crate) const MARK: &str = "\
+# This network has a member list, so the password alone admits no host. Back up this file with the
+# password. After a restore, run weft join with a member's token.
+";
+
+/// Writes the [`mark`] if this host's service has a list.
+pub(crate) fn keep_mark(network: &Network) -> anyhow::Result<()> {
+    let file = mark(network);
+    let settings = settings::of_service(network).filter(|_| network.file().exists());
+    if !file.exists() && settings.is_some_and(|all| load(&all.state_dir).list().is_some()) {
+        fs::write(&file, MARK).with_context(|| format!("cannot write {}", file.display()))?;
+    }
+    Ok(())
 }
 
 /// The members as this node knows them.
@@ -48,7 +72,13 @@ fn describe(mesh: &Mesh, now: Duration) -> control::Members {
     };
     let mut others: Vec<_> = known.iter().map(member).collect();
     others.sort_by(|a, b| a.name.cmp(&b.name));
+    let mut absent = BTreeSet::from_iter(mesh.members().roll().into_values().flatten());
+    for entry in known.iter().map(|known| &known.entry).chain(own) {
+        absent.remove(&entry.name);
+    }
     control::Members {
+        has_list: list != 0,
+        absent: Vec::from_iter(absent),
         admin: named
             .map(|entry| entry.name.to_string())
             .or(admin.map(|id| id.to_string())),
@@ -101,7 +131,7 @@ async fn check_mode(node: &NodeHandle, settings: &Settings) -> Result<(), ApiErr
     } else if !has_password || settings.password_transition {
         (
             "this network admits hosts without a password",
-            "encrypt it first: docs/hosts.md#encrypt",
+            "encrypt it first (docs/hosts.md#encrypt). weft rmpeer only frees a host's addresses",
         )
     } else {
         return Ok(());
@@ -114,7 +144,8 @@ async fn check_names(node: &NodeHandle, names: Vec<PeerName>) -> Result<(), ApiE
     let find_unknown = |node: &Node, now| {
         let members = node.mesh().known(now).into_iter();
         let members = members.map(|known| known.entry.name.clone());
-        // After a removal or `weft leave`, only the address pool has the name.
+        let members = members.chain(node.mesh().members().roll().into_values().flatten());
+        // After a removal, only the address pool has the name.
         let owners = node.addresses().map(|pool| pool.view().agent.peers);
         let owners = owners.into_iter().flatten().map(|owner| owner.name);
         let known: BTreeSet<_> = members.chain(owners).collect();
@@ -136,10 +167,7 @@ fn explain(error: MemberError, members: &control::Members, flag: &str) -> ApiErr
     let (message, remedy) = match error {
         MemberError::NotAdmin if admin.is_empty() => (
             "this host knows no admin, the one host that may remove others".to_owned(),
-            format!(
-                "update the host that ran weft init, and those through which this one has joined. \
-                 Or choose an admin, and run weft admin{flag} NAME on each host"
-            ),
+            format!("choose an admin, and run weft admin{flag} NAME on each host"),
         ),
         MemberError::NotAdmin => (
             format!("only the admin {admin} can remove hosts and replace the token"),
@@ -147,9 +175,13 @@ fn explain(error: MemberError, members: &control::Members, flag: &str) -> ApiErr
         ),
         MemberError::Myself(name) => (
             format!("{name} is this host, the admin"),
-            format!("first {replace}, then remove {name} there"),
+            format!("first hand over with weft admin{flag} NAME, then remove {name} there"),
         ),
         MemberError::Name { .. } => (error.to_string(), "check the name in weft status".into()),
+        MemberError::Full => (
+            "nothing was changed, because the member list has no room for more removals".to_owned(),
+            "start a new network with weft init, and join each host again".to_owned(),
+        ),
         MemberError::OtherAdmin(names) => (
             format!(
                 "nothing was changed, because {admin} is not the admin of {}",

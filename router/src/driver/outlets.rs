@@ -8,8 +8,8 @@ use std::time::Duration;
 use control::Ranges;
 use fastpath::OwnerMap;
 use ipam::Notice;
-use mesh::ConditionChange;
 use mesh::links::LinkChange;
+use mesh::{ConditionChange, Mesh};
 
 use node::Node;
 use node::timing::INHERITED_KEY_TIMEOUT;
@@ -19,7 +19,7 @@ use wire::{OwnedRange, PeerId, PeerName, Protection};
 use super::forwarder::Forwarder;
 use super::questions::{SurveyQueue, TestQueue, TraceQueue};
 use crate::conditions::Conditions;
-use crate::inventory::Inventory;
+use crate::inventory::{Inventory, Publication};
 use crate::reconcile::liveness::Loops;
 
 /// See the module.
@@ -67,6 +67,13 @@ impl Outlets {
                 true
             }
             _ => self.tests.gossip(from, name, channel, bytes),
+        }
+    }
+
+    pub(super) fn set_publication(&self, mesh: &Mesh) {
+        if let (Some(inventory), Some(own)) = (&self.inventory, mesh.entries().next()) {
+            let (admin, policies) = (mesh.members().admin(), mesh.policies().cloned());
+            inventory.set_publication(Publication::new(own.id, admin, policies));
         }
     }
 

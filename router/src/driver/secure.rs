@@ -143,6 +143,7 @@ pub(super) async fn secure(
             Err(error) if keys.accepts_plain(&error) => {
                 return Ok(Encryption::Resumed(channel.into_plain()));
             }
+            Err(error) if error.is_joining() => return Err(error.into()),
             Err(error) => {
                 // Sends the reason to the other side.
                 stream

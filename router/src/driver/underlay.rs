@@ -168,7 +168,8 @@ fn too_large(settings: &Settings, underlay: &Underlay, mtu: u16) -> Option<Strin
     let fits = at_least(settings.ranges, underlay.overlay_mtu());
     // The MTU from before encryption costs little, because the router carries all frames anyway.
     let tolerated = sealing(settings, is_sealed(underlay) && settings.mtu.is_none());
-    if mtu <= fits.saturating_add(tolerated) {
+    // A roaming host is soon in another network.
+    if mtu <= fits.saturating_add(tolerated) || settings.roaming {
         return None;
     }
     // A peer that is not in the settings may be behind a narrower route.

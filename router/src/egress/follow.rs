@@ -132,19 +132,24 @@ impl<F: Fn(PeerId) -> bool + Send + Sync> Follower<F> {
         if !settings.egress_addresses.is_empty() {
             self.announce(Arc::clone(&state.bindings)).await?;
         }
-        let hidden = match settings.pods_to_nodes {
-            PodsToNodes::Auto => self.hidden(&state.hidden).await?,
-            PodsToNodes::Overlay | PodsToNodes::Underlay => BTreeSet::new(),
+        let (hidden, shadowed) = match settings.pods_to_nodes {
+            PodsToNodes::Auto | PodsToNodes::Encrypted => {
+                self.hidden(&(&state.hidden | &state.shadowed)).await?
+            }
+            PodsToNodes::Overlay | PodsToNodes::Underlay => Default::default(),
         };
-        if hidden != state.hidden {
-            (state.hidden, state.change) = (hidden, None);
+        if hidden != state.hidden || shadowed != state.shadowed {
+            (state.hidden, state.shadowed, state.change) = (hidden, shadowed, None);
         }
         Ok(())
     }
 
     /// The addresses of nodes that the underlay misses. This machine may have a route to one, or to
-    /// another machine with the same address: two homes often use the same subnet.
-    async fn hidden(&mut self, before: &BTreeSet<IpAddr>) -> anyhow::Result<BTreeSet<IpAddr>> {
+    /// another machine with the same address: two homes often use the same subnet. These come second.
+    async fn hidden(
+        &mut self,
+        before: &BTreeSet<IpAddr>,
+    ) -> anyhow::Result<(BTreeSet<IpAddr>, BTreeSet<IpAddr>)> {
         let links = self.node.read(|node, _| {
             let direct = |link: &Link| link.relay.is_none().then(|| link.endpoint.ip());
             let links = node.links().peers().iter();
@@ -154,18 +159,19 @@ impl<F: Fn(PeerId) -> bool + Send + Sync> Follower<F> {
         let links = self.relays.settled(links, self.egress.started.elapsed());
         let mut hidden = nodes::hidden(&self.egress.inventory.snapshot(), &links, before);
         if hidden.is_empty() {
-            return Ok(hidden);
+            return Ok(Default::default());
         }
         let unrouted = move || {
             let mut netlink = Netlink::open()?;
+            let mut shadowed = BTreeSet::new();
             for address in hidden.clone() {
                 // Some VPNs replace the default route by its two halves.
                 let route = netlink.next_hops(address, None)?;
                 if route.is_some_and(|(route, _)| route.dst.prefix_len() > 1) {
-                    hidden.remove(&address);
+                    shadowed.extend(hidden.take(&address));
                 }
             }
-            Ok(hidden)
+            Ok((hidden, shadowed))
         };
         spawn_blocking(unrouted).await?
     }

@@ -83,17 +83,21 @@ pub(super) fn hidden(
 }
 
 /// The addresses that take the overlay, each with its node's bridge. One that two nodes have gets no
-/// route.
+/// route. `shadowed` would be `hidden`, but this machine has a route of its own to them.
 pub(super) fn routes(
     inventory: &Snapshot,
     mode: PodsToNodes,
-    hidden: &BTreeSet<IpAddr>,
+    [hidden, shadowed]: [&BTreeSet<IpAddr>; 2],
 ) -> BTreeMap<IpAddr, IpAddr> {
     if mode == PodsToNodes::Underlay || mode == PodsToNodes::Auto && hidden.is_empty() {
         return BTreeMap::new();
     }
     let ranges = inventory.ranges();
-    let is_wanted = |address: &&IpAddr| mode == PodsToNodes::Overlay || hidden.contains(address);
+    let is_wanted = |address: &&IpAddr| match mode {
+        PodsToNodes::Overlay => true,
+        PodsToNodes::Encrypted => !shadowed.contains(address),
+        PodsToNodes::Auto | PodsToNodes::Underlay => hidden.contains(address),
+    };
     let mut routes = BTreeMap::new();
     for (_, peer) in inventory.peers() {
         let [outside, bridge] = &peer.addresses;

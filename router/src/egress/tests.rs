@@ -209,7 +209,8 @@ fn pods_take_the_overlay_to_unambiguous_addresses_that_the_underlay_misses() {
     let hidden = nodes::hidden(&inventory, &links, &BTreeSet::new());
     let without_links = nodes::hidden(&inventory, &BTreeMap::new(), &hidden);
     assert_eq!(without_links, hidden);
-    let routes = |mode| nodes::routes(&inventory, mode, &hidden);
+    let shadowed = [ip(peers[2].0[0])].into();
+    let routes = |mode| nodes::routes(&inventory, mode, [&hidden, &shadowed]);
     let first = |number: u8| (ip(peers[usize::from(number - 2)].0[0]), bridge(number));
     assert_eq!(routes(PodsToNodes::Underlay), [].into());
     assert_eq!(routes(PodsToNodes::Auto), [4, 5, 6].map(first).into());
@@ -220,6 +221,14 @@ fn pods_take_the_overlay_to_unambiguous_addresses_that_the_underlay_misses() {
     assert_eq!(
         routes(PodsToNodes::Overlay),
         (2..8).map(first).chain(public).collect()
+    );
+    assert_eq!(
+        routes(PodsToNodes::Encrypted),
+        [2, 3, 5, 6, 7]
+            .map(first)
+            .into_iter()
+            .chain(public)
+            .collect()
     );
 }
 

@@ -93,6 +93,7 @@ pub(crate) async fn after_store(tasks: &mut Tasks, endpoints: &Arc<Endpoints>, h
     endpoints.enforcement.pods_checked();
     let range = RangeCheck {
         ranges: settings.ranges,
+        is_roaming: settings.roaming,
         peers: handles.peers,
         node: node.clone(),
         host: host.clone(),

@@ -56,6 +56,7 @@ pub(crate) async fn check_start(
 #[derive(Debug)]
 pub(super) struct RangeCheck {
     pub(super) ranges: Ranges,
+    pub(super) is_roaming: bool,
     /// The addresses of the nodes in the settings.
     pub(super) peers: Vec<IpAddr>,
     pub(super) node: NodeHandle,
@@ -72,7 +73,18 @@ impl Reconciler for RangeCheck {
         let targets = targets.into_iter().flatten();
         nodes.extend(targets.filter_map(|view| Some(view.target.literal()?.ip())));
         let network = self.host.blocking(move |host| host.network(&nodes));
-        let refusal = network.await??.refusal(self.ranges.networks());
+        let network = network.await??;
+        let mut refusal = network.refusal(self.ranges.networks());
+        if let Some(refusal) = refusal.as_mut().filter(|_| self.is_roaming) {
+            let ranges = self.ranges.networks();
+            let conflicts = Vec::from_iter(ranges.flat_map(|range| network.conflicts(range)));
+            *refusal = format!(
+                "the network that this host is in now overlaps the range {}, by {}: use another \
+                 network, or stop weft while you are here",
+                self.ranges,
+                conflicts.join(", ")
+            );
+        }
         Ok(found([(Trouble::RangeInUse, refusal)]))
     }
 }

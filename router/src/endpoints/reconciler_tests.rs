@@ -81,6 +81,7 @@ fn a_bridge_returns_or_is_reported() {
 fn another_network_in_the_range_is_reported_while_it_exists() {
     on_machine("range", &[], async |mut machine| {
         machine.bench.tasks.keep(RangeCheck {
+            is_roaming: false,
             ranges: machine.settings.ranges,
             peers: Vec::new(),
             node: lone_node(),

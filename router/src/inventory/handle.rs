@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::sync::{Arc, MutexGuard};
 
 use control::AttachmentRef;
+use mesh::{Edition, Statement};
 use node::Record;
 use tokio::sync::watch;
 use wire::{OwnedRange, PeerId, PeerName};
@@ -16,6 +17,33 @@ use crate::shared::Shared;
 /// The last [number](super::PolicyState::sequence) of this node that each peer has acknowledged.
 pub type Acks = BTreeMap<PeerId, u64>;
 
+/// The policies that the network's admin has signed.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Publication {
+    /// `None` if none have arrived.
+    pub policies: Option<Arc<Statement>>,
+    /// Whether this node is the admin.
+    pub is_admin: bool,
+    /// Whether it has signed them.
+    pub is_signed_here: bool,
+}
+
+impl Publication {
+    /// As the node `me` sees it.
+    pub fn new(me: PeerId, admin: Option<PeerId>, policies: Option<Arc<Statement>>) -> Self {
+        Self {
+            is_admin: admin == Some(me),
+            is_signed_here: policies.iter().any(|one| one.edition().signer == me),
+            policies,
+        }
+    }
+
+    /// Identifies the policies.
+    pub fn edition(&self) -> Option<Edition> {
+        self.policies.as_deref().map(Statement::edition)
+    }
+}
+
 /// The current [`Snapshot`]. Clones share it.
 #[derive(Debug, Clone)]
 pub struct Inventory {
@@ -26,6 +54,7 @@ pub struct Inventory {
     owners: Shared<Arc<[OwnedRange]>>,
     /// The reinstalled peers that nobody has taken note of yet.
     reinstalled: Shared<BTreeSet<PeerId>>,
+    publication: watch::Sender<Publication>,
     /// Grows with each change.
     changes: watch::Sender<u64>,
 }
@@ -38,6 +67,7 @@ impl From<Snapshot> for Inventory {
             acks: Shared::default(),
             owners: Shared::default(),
             reinstalled: Shared::default(),
+            publication: watch::Sender::default(),
             changes: watch::Sender::new(0),
         }
     }
@@ -137,6 +167,17 @@ impl Inventory {
     /// Those addresses.
     pub fn owners(&self) -> Arc<[OwnedRange]> {
         Arc::clone(&self.owners.lock())
+    }
+
+    /// Replaces the admin's policies. Returns at once, too.
+    pub fn set_publication(&self, new: Publication) {
+        self.publication
+            .send_if_modified(|last| std::mem::replace(last, new) != *last);
+    }
+
+    /// Follows the admin's policies.
+    pub fn publication(&self) -> watch::Receiver<Publication> {
+        self.publication.subscribe()
     }
 
     /// See [`node::Output::Reinstalled`]. Returns at once, too.

@@ -55,7 +55,9 @@ impl StartPasswords {
     ) -> anyhow::Result<Self> {
         let (given, origin) = match (&settings.password_file, variable) {
             (Some(_), Some(_)) => return Err(PasswordError::Twice.into()),
-            (Some(file), None) => Origin::during(file, || Passwords::read(file).map(Some)),
+            (Some(file), None) => Origin::during(file, || {
+                Passwords::read_for(file, &settings.state_dir).map(Some)
+            }),
             (None, Some(text)) => (Passwords::parse(&text, super::VARIABLE).map(Some), None),
             (None, None) => (Ok(None), None),
         };
@@ -68,10 +70,13 @@ impl StartPasswords {
             Ok(Some(given)) => {
                 let kept = kept.filter(|_| damage.is_none());
                 let both = origin.as_ref().zip(kept.as_ref());
+                // 0.4.0 has derived a key from a comment, too.
+                let is_checked = both.is_some_and(|(file, keys)| {
+                    keys.len() == given.all.len() && file.has_derived(keys, &settings.state_dir)
+                });
                 return Ok(Self {
                     given: Some(given),
-                    is_checked: both
-                        .is_some_and(|(file, keys)| file.has_derived(keys, &settings.state_dir)),
+                    is_checked,
                     kept,
                     origin,
                     ..Self::default()
@@ -212,7 +217,9 @@ impl Reconciler for Given {
         let Some(file) = self.file.clone() else {
             return Ok(Vec::new());
         };
-        match spawn_blocking(move || Passwords::read(&file)).await? {
+        let given = self.keys.given.clone();
+        let is_in_use = move |line: &str| given.iter().any(|given| given.contains(line));
+        match spawn_blocking(move || Passwords::read(&file, is_in_use)).await? {
             Ok(now) if self.keys.given.as_ref() == Some(&now) => {}
             Ok(now) => {
                 now.warn(self.file.as_deref());
@@ -343,7 +350,7 @@ mod tests {
                     None,
                 );
                 assert_eq!(bench.kinds(), [Trouble::PasswordMissing]);
-                fs::write(&file, "# managed").unwrap();
+                fs::write(&file, "CHANGE_ME").unwrap();
                 pass(1000).await;
                 assert_eq!(bench.kinds(), [Trouble::PasswordComment]);
                 fs::write(&file, "a password that is long enough").unwrap();

@@ -6,6 +6,7 @@ use std::time::Duration;
 use tokio::task::spawn_blocking;
 use wire::Trouble;
 
+use crate::driver::members;
 use crate::reconcile::{Findings, Reconciler, found};
 use crate::settings::{self, Options, Settings};
 use crate::state::{StateDir, StateFile};
@@ -16,6 +17,8 @@ pub(crate) enum HostPassword {
     None,
     /// Its configuration file names this file.
     File(PathBuf),
+    /// The same, but a removed host or the holder of a replaced token may know the password.
+    Spent(PathBuf),
     /// It comes from a flag or a variable.
     Elsewhere,
 }
@@ -30,8 +33,10 @@ impl HostPassword {
         let state_dir = Path::new("/var/lib/weft");
         let state_dir = host.as_ref().map_or(state_dir, |host| &host.state_dir);
         let has_keys = StateFile::Keys.path(state_dir).exists();
+        let is_spent = members::load(state_dir).has_barred_anybody();
         match host.ok().and_then(|host| host.password_file) {
             _ if has_variable => Self::Elsewhere,
+            Some(file) if is_spent => Self::Spent(file),
             Some(file) => Self::File(file),
             None if has_keys => Self::Elsewhere,
             None => Self::None,
@@ -53,7 +58,16 @@ pub(crate) fn inherit(settings: &mut Settings, host: HostPassword) -> Result<(),
     let is_new = !exists(StateFile::Identity);
     settings.inherits_password = exists(StateFile::Inherited);
     match host {
-        HostPassword::File(file) if is_new || settings.inherits_password => {
+        HostPassword::Spent(_) if is_new => {
+            return Err(format!(
+                "this host's password would admit removed hosts and replaced tokens to the new \
+                network: start it with weft init{}, and add the other hosts with weft join",
+                settings.network.flag()
+            ));
+        }
+        HostPassword::File(file) | HostPassword::Spent(file)
+            if is_new || settings.inherits_password =>
+        {
             (settings.password_file, settings.inherits_password) = (Some(file), true);
         }
         HostPassword::Elsewhere if is_new => {
@@ -67,6 +81,22 @@ pub(crate) fn inherit(settings: &mut Settings, host: HostPassword) -> Result<(),
         _ => {}
     }
     Ok(())
+}
+
+/// Refuses the first start of a host whose network would admit anyone, unless the settings ask for it.
+pub(crate) fn check_open(settings: &Settings, has_variable: bool) -> Result<(), String> {
+    let has_password = has_variable || settings.password_file.is_some();
+    let is_asked = settings.allow_anyone || settings.password_transition;
+    let is_new = !StateFile::Identity.path(&settings.state_dir).exists();
+    match is_new && !has_password && !is_asked && !settings.kubernetes {
+        true => Err(format!(
+            "this host has no password, so any machine could join its network: run weft init{} to \
+            start an encrypted one, or weft join to add this host to one. For a network that is open \
+            to anyone, set --allow-anyone (WEFT_ALLOW_ANYONE=true)",
+            settings.network.flag()
+        )),
+        false => Ok(()),
+    }
 }
 
 /// Stores whether the network has the host's password.
@@ -118,6 +148,12 @@ mod tests {
             (&[identity, inherited], file(), Some(true)),
             (&[identity], file(), Some(false)),
             (&[], HostPassword::None, Some(false)),
+            (&[], HostPassword::Spent("/password".into()), None),
+            (
+                &[identity, inherited],
+                HostPassword::Spent("/password".into()),
+                Some(true),
+            ),
             (&[], HostPassword::Elsewhere, None),
             (&[identity], HostPassword::Elsewhere, Some(false)),
         ] {

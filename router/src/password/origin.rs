@@ -44,7 +44,7 @@ impl Origin {
         state.store(StateFile::KeysOrigin, self.record(keys));
     }
 
-    /// Covers the keys, because a running router replaces them, and so does an earlier release.
+    /// Covers the keys, because a running router replaces them.
     fn record(&self, keys: &[Psk]) -> Vec<u8> {
         let mut hash = Context::new(&SHA256);
         hash.update(self.0.as_bytes());

@@ -25,6 +25,7 @@ use control::{ApiError, PodRef, PolicyFilesStatus};
 use hostnet::errors::ResultExt as _;
 use hostnet::kernel::Feature;
 use hostnet::nft::NftError;
+use mesh::Edition;
 use policy::Closed;
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -32,7 +33,7 @@ use wire::{PeerName, Trouble};
 
 use crate::conditions::Conditions;
 use crate::host::Dockerd;
-use crate::inventory::{Acks, Inventory, Snapshot};
+use crate::inventory::{Acks, Inventory, Publication, Snapshot};
 use crate::policies::Policies;
 use crate::policies::compiled::Compiled;
 use crate::policies::keeper::PolicyKeeper;
@@ -86,6 +87,8 @@ pub struct Enforcement {
     unknown: Shared<(u64, Vec<PodRef>)>,
     /// The version of the files that the policies are from.
     files: Shared<Option<String>>,
+    /// The last policies of the admin that are among them, or that do not apply here.
+    taken: Shared<Option<Edition>>,
     /// The last change that the kernel enforces.
     enforced: Shared<Option<u64>>,
     /// `None` without policies, and if the kernel has missed a change.
@@ -175,6 +178,7 @@ impl Enforcement {
             learner: Shared::new(learner),
             unknown: Shared::default(),
             files: Shared::default(),
+            taken: Shared::default(),
             enforced: Shared::default(),
             compiled: Shared::default(),
             closed: Shared::default(),
@@ -309,11 +313,32 @@ impl Enforcement {
         *self.files.lock() = Some(version);
     }
 
+    /// Follows the admin's policies.
+    pub fn publication(&self) -> watch::Receiver<Publication> {
+        self.inventory.publication()
+    }
+
+    /// New pods need not wait for this edition of them any more.
+    pub fn take_publication(&self, edition: Option<Edition>) {
+        if std::mem::replace(&mut *self.taken.lock(), edition) != edition {
+            self.inventory.notify();
+        }
+    }
+
+    fn awaits_publication(&self) -> bool {
+        self.publication().borrow().edition() != *self.taken.lock()
+    }
+
     /// `None` if no files have been read.
     pub fn files(&self) -> Option<PolicyFilesStatus> {
         let version = self.files.lock().clone()?;
         let enforced = self.is_up_to_date();
         Some(PolicyFilesStatus { version, enforced })
+    }
+
+    /// Whether the kernel has taken the last rules of policies, even if it lacks a feature for them.
+    pub fn has_current_rules(&self) -> bool {
+        self.compiled.lock().is_some()
     }
 
     /// Whether the kernel has refused the last rules.
@@ -347,7 +372,7 @@ impl Enforcement {
     /// # Errors
     /// Its policies are not known, or the kernel does not enforce them.
     pub async fn isolate(&self, pod: &PodRef, limit: Duration) -> Result<(), ApiError> {
-        if self.is_enabled {
+        if self.is_enabled || self.awaits_publication() {
             timeout(limit.min(PATIENCE), self.wait_for(pod))
                 .await
                 .ignore("the pod is refused, or isolated until its labels are known");
@@ -369,6 +394,12 @@ impl Enforcement {
     }
 
     fn check_known(&self, pod: &PodRef) -> Result<(), ApiError> {
+        if self.awaits_publication() {
+            return Err(ApiError::not_ready(
+                "the admin's policies have arrived, and are not enforced yet",
+                "try again in a few seconds, and see weft status",
+            ));
+        }
         if !self.is_enabled {
             return Ok(());
         }
@@ -428,7 +459,7 @@ impl Enforcement {
     async fn wait_for(&self, pod: &PodRef) {
         let mut changes = self.changes();
         self.reaches(Progress::Current).await;
-        while !self.inventory.snapshot().is_known(pod) {
+        while self.awaits_publication() || !self.inventory.snapshot().is_known(pod) {
             if changes.changed().await.is_err() {
                 return;
             }

@@ -18,6 +18,7 @@ use wire::Trouble;
 use crate::conditions::Conditions;
 use crate::policies::enforcement::{Enforcement, Progress};
 use crate::policies::manifests::Parsed;
+use crate::policies::published::{Published, PublishedFile};
 use crate::policies::unread::Scope;
 use crate::policies::{Kind, Manifests, Name, parse};
 
@@ -26,12 +27,50 @@ const MAX_FILE: u64 = 4 << 20;
 /// Most files with a condition of their own.
 const MAX_CONDITIONS: usize = 16;
 
-/// The directory.
-#[derive(Debug)]
-pub struct PolicyFiles {
-    pub(super) directory: PathBuf,
+/// How the paths of the admin's files begin.
+const OF_ADMIN: &str = "admin:";
+
+/// Where a host's own files are.
+#[derive(Debug, Clone, Default)]
+pub(super) enum Directory {
+    #[default]
+    None,
+    /// The default, which need not exist.
+    Optional(PathBuf),
+    /// That of the settings.
+    Named(PathBuf),
+}
+
+impl Directory {
+    fn path(&self) -> &Path {
+        match self {
+            Self::None => Path::new(""),
+            Self::Optional(path) | Self::Named(path) => path,
+        }
+    }
+
+    fn list(&self) -> io::Result<Listing> {
+        match self {
+            Self::None => Ok(Listing::new()),
+            Self::Optional(path) if !path.try_exists()? => Ok(Listing::new()),
+            Self::Optional(path) | Self::Named(path) => policy_files::list(path),
+        }
+    }
+}
+
+type Listing = BTreeMap<PathBuf, (Role, Option<Metadata>)>;
+
+/// A host's own files, and the admin's.
+#[derive(Debug, Default)]
+pub(super) struct PolicyFiles {
+    directory: Directory,
     files: BTreeMap<PathBuf, File>,
-    /// Whether the manifests of these files apply.
+    published: BTreeMap<PathBuf, PublishedFile>,
+    /// Grows when the own files change.
+    revision: u64,
+    /// Why the directory cannot be read.
+    error: Option<io::Error>,
+    /// Whether the manifests of all these files apply.
     is_applied: bool,
     /// Whether the policies of the directory are known, from this run or the last.
     is_known: bool,
@@ -50,14 +89,16 @@ struct File {
     /// Whom it may concern, while no version was valid as a whole.
     unread: Option<Scope>,
     problem: Option<String>,
+    /// Whether its name is not that of manifests.
+    is_other: bool,
 }
 
 impl PolicyFiles {
     /// Begins with the versions that the last run has read.
-    pub fn new(directory: PathBuf, saved: &Manifests) -> Self {
+    pub(super) fn new(saved: &Manifests) -> Self {
         let mut files: BTreeMap<PathBuf, File> = BTreeMap::new();
         for (name, value, path) in saved.with_files() {
-            if let Some(path) = path {
+            if let Some(path) = path.filter(|path| !path.to_string_lossy().starts_with(OF_ADMIN)) {
                 let manifests = &mut files.entry(path.to_owned()).or_default().manifests;
                 manifests
                     .get_or_insert_default()
@@ -65,11 +106,9 @@ impl PolicyFiles {
             }
         }
         Self {
-            directory,
             files,
-            is_applied: false,
             is_known: saved.with_files().next().is_some(),
-            reported: BTreeSet::new(),
+            ..Self::default()
         }
     }
 
@@ -78,11 +117,73 @@ impl PolicyFiles {
         self.is_applied && self.files.values().all(|file| file.read == Some(file.seen))
     }
 
-    /// Reads files that have changed. The manifests of an invalid file stay as they were.
-    pub async fn update(&mut self, enforcement: &Enforcement, conditions: &Conditions) {
-        let (directory, mut files) = (self.directory.clone(), std::mem::take(&mut self.files));
+    /// Whether any file may have policies.
+    pub(super) fn has_any(&self) -> bool {
+        self.error.is_some() || !self.published.is_empty() || self.own_files().next().is_some()
+    }
+
+    fn own_files(&self) -> impl Iterator<Item = (&PathBuf, &File)> {
+        self.files.iter().filter(|(_, file)| !file.is_other)
+    }
+
+    /// Identifies [`Self::own`]. `None` while the directory cannot be read.
+    pub(super) fn revision(&self) -> Option<u64> {
+        self.error.is_none().then_some(self.revision)
+    }
+
+    /// This host's files, for the other hosts.
+    pub(super) fn own(&self) -> impl Iterator<Item = (String, PublishedFile)> {
+        self.own_files().map(|(path, file)| {
+            let manifests = file.manifests.iter().flatten();
+            let published = PublishedFile {
+                manifests: manifests.map(|(_, manifest)| manifest.clone()).collect(),
+                unread: file.unread.clone(),
+                is_inherited: false,
+            };
+            let name = path.strip_prefix(self.directory.path()).unwrap_or(path);
+            (name.to_string_lossy().into_owned(), published)
+        })
+    }
+
+    /// The published manifests that this host's files lack, and those that they have otherwise.
+    pub(super) fn compare(&self, published: &Published) -> (Vec<Name>, Vec<Name>) {
+        let (own, _) = gathered(&self.files);
+        let (mut missing, mut replaced) = (Vec::new(), Vec::new());
+        for (name, manifest) in published.files.values().flat_map(named) {
+            match own.get(&name) {
+                None => missing.push(name),
+                Some((_, own)) if !is_same(own, manifest) => replaced.push(name),
+                Some(_) => {}
+            }
+        }
+        (missing, replaced)
+    }
+
+    /// Replaces the admin's files.
+    pub(super) fn set_published<'a>(
+        &mut self,
+        files: impl Iterator<Item = (&'a String, &'a PublishedFile)>,
+    ) {
+        let files = files.map(|(name, file)| (PathBuf::from(format!("{OF_ADMIN}{name}")), file));
+        let files = BTreeMap::from_iter(files);
+        if !files
+            .iter()
+            .map(|(path, file)| (path, *file))
+            .eq(&self.published)
+        {
+            let files = files.into_iter().map(|(path, file)| (path, file.clone()));
+            (self.published, self.is_applied) = (files.collect(), false);
+        }
+    }
+
+    /// Reads own files that have changed. The manifests of an invalid file stay as they were.
+    pub(super) async fn read(&mut self, directory: Directory) {
+        self.directory = directory.clone();
+        let mut files = std::mem::take(&mut self.files);
         let read = spawn_blocking(move || {
-            let changed = read_changed(&directory, &mut files);
+            let changed = directory
+                .list()
+                .map(|found| read_changed(found, &mut files));
             (files, changed)
         });
         let changed = read
@@ -92,25 +193,29 @@ impl PolicyFiles {
                 self.files = files;
                 changed
             });
-        let problems = match changed {
-            Ok(false) if self.is_applied => return,
-            Ok(_) => {
-                (self.is_applied, self.is_known) = (true, true);
-                self.apply(enforcement)
-            }
-            Err(error) => {
-                self.is_applied = false;
-                let mut effect = "The last policies apply";
-                if !self.is_known {
-                    effect = "New containers wait";
-                    let unread = BTreeMap::from([(self.directory.clone(), Scope::All)]);
-                    enforcement.update(|all| replace(&mut all.unread, unread) != all.unread);
-                }
-                BTreeMap::from([(String::new(), format!("{error}. {effect}"))])
-            }
-        };
-        self.report(problems, conditions);
+        if !matches!(changed, Ok(false)) || self.error.is_some() {
+            (self.revision, self.is_applied) = (self.revision + 1, false);
+        }
+        self.is_known |= changed.is_ok();
+        self.error = changed.err();
+    }
+
+    /// Passes on what has changed.
+    pub(super) fn apply(&mut self, enforcement: &Enforcement, conditions: &Conditions) {
         if self.is_applied {
+            return;
+        }
+        let mut problems = self.replace_manifests(enforcement);
+        if let Some(error) = &self.error {
+            let effect = match self.is_known {
+                true => "The last policies apply",
+                false => "New containers wait",
+            };
+            problems = BTreeMap::from([(String::new(), format!("{error}. {effect}"))]);
+        }
+        self.report(problems, conditions);
+        self.is_applied = self.error.is_none();
+        if self.is_applied && !matches!(self.directory, Directory::None) {
             let files = self.files.iter();
             let read = files.filter_map(|(path, file)| Some((path, file.read?)));
             enforcement.files_read(policy_files::version(read));
@@ -140,13 +245,35 @@ impl PolicyFiles {
     }
 
     /// Replaces all manifests by those of the files. Returns the problem of each file that has one.
-    fn apply(&self, enforcement: &Enforcement) -> BTreeMap<String, String> {
-        let (manifests, problems) = gathered(&self.files);
+    fn replace_manifests(&self, enforcement: &Enforcement) -> BTreeMap<String, String> {
+        let of_admin = self.published.iter().flat_map(|(path, file)| {
+            named(file).map(|(name, manifest)| (name, (path.as_path(), manifest)))
+        });
+        let of_admin = BTreeMap::from_iter(of_admin);
+        let (mut manifests, mut problems) = gathered(&self.files);
+        for (name, written) in &of_admin {
+            manifests.entry(name).or_insert(*written);
+        }
         let mut names: BTreeSet<Name> = manifests.keys().copied().cloned().collect();
         let files = self.files.iter();
         let unread = files.filter_map(|(path, file)| Some((path.clone(), file.unread.clone()?)));
-        let unread = unread.collect();
-        let is_complete = self.files.values().all(|file| file.manifests.is_some());
+        let mut unread: BTreeMap<_, _> = unread.collect();
+        for (path, file) in &self.published {
+            if let Some(scope) = &file.unread {
+                let shown = path.display().to_string();
+                let problem = format!(
+                    "{shown} is invalid, so new containers that it may concern wait: see weft \
+                     status on the admin"
+                );
+                problems.insert(shown, problem);
+                unread.insert(path.clone(), scope.clone());
+            }
+        }
+        if !self.is_known {
+            unread.insert(self.directory.path().to_owned(), Scope::All);
+        }
+        let is_complete =
+            self.error.is_none() && self.files.values().all(|file| file.manifests.is_some());
         enforcement.update(|policies| {
             let mut changed = replace(&mut policies.unread, unread) != policies.unread;
             let all = policies.manifests_mut();
@@ -169,6 +296,17 @@ impl PolicyFiles {
     }
 }
 
+/// The manifests of one of the admin's files.
+fn named(file: &PublishedFile) -> impl Iterator<Item = (Name, &Value)> {
+    let all = file.manifests.iter();
+    all.filter_map(|manifest| Some((Name::of(manifest).ok()?, manifest)))
+}
+
+fn is_same(one: &Value, other: &Value) -> bool {
+    let mut fields = ["metadata", "spec"].into_iter();
+    fields.all(|field| one[field] == other[field])
+}
+
 /// A manifest with the path of its file.
 type Written<'a> = (&'a Path, &'a Value);
 
@@ -185,11 +323,7 @@ fn gathered(
         for (name, manifest) in file.manifests.iter().flatten() {
             let other = manifests.insert(name, (path.as_path(), manifest));
             // Many files begin with the namespace.
-            let is_same = |other: &Value| {
-                let mut fields = ["metadata", "spec"].into_iter();
-                fields.all(|field| other[field] == manifest[field])
-            };
-            if let Some((other, _)) = other.filter(|(_, other)| !is_same(other)) {
+            if let Some((other, _)) = other.filter(|(_, other)| !is_same(other, manifest)) {
                 let both = match other == path {
                     true => format!("{name} is twice in {shown}. The latter applies"),
                     false => format!(
@@ -205,8 +339,7 @@ fn gathered(
 }
 
 /// Reads the files whose stamps have changed. Returns whether there were any.
-fn read_changed(directory: &Path, files: &mut BTreeMap<PathBuf, File>) -> io::Result<bool> {
-    let found = policy_files::list(directory)?;
+fn read_changed(found: Listing, files: &mut BTreeMap<PathBuf, File>) -> bool {
     let before = files.len();
     files.retain(|path, _| found.contains_key(path));
     let mut changed = files.len() < before;
@@ -231,7 +364,7 @@ fn read_changed(directory: &Path, files: &mut BTreeMap<PathBuf, File>) -> io::Re
                 "it has policies, but does not apply: let its name end in .yaml, or remove it"
                     .to_owned()
             });
-            file.manifests = Some(Vec::new());
+            (file.manifests, file.is_other) = (Some(Vec::new()), true);
             continue;
         }
         let parsed = parsed.map(|parsed| with_renamed(parsed, file));
@@ -265,7 +398,7 @@ fn read_changed(directory: &Path, files: &mut BTreeMap<PathBuf, File>) -> io::Re
             problem.push_str(". New containers that it may concern wait");
         }
     }
-    Ok(changed)
+    changed
 }
 
 /// Adds a problem if a manifest has vanished, and an invalid one has come. A typo in its metadata
@@ -288,6 +421,16 @@ fn unreadable(text: String) -> String {
     };
     documents.retain(|one| !policy::is_unrelated(one) && Name::of(one).is_err());
     Vec::from_iter(documents.iter().map(Value::to_string)).join("\n---")
+}
+
+/// The problems of a directory's files, as a start would find them.
+pub fn problems(directory: &Path) -> Vec<String> {
+    let mut files = BTreeMap::new();
+    match policy_files::list(directory) {
+        Ok(found) => read_changed(found, &mut files),
+        Err(error) => return vec![error.to_string()],
+    };
+    gathered(&files).1.into_values().collect()
 }
 
 /// The text of a file.
@@ -327,7 +470,7 @@ mod tests {
     /// The policies that apply, and the files with problems.
     fn read_all(directory: &Path) -> (Vec<String>, Vec<String>) {
         let mut files = BTreeMap::new();
-        read_changed(directory, &mut files).unwrap();
+        read_changed(policy_files::list(directory).unwrap(), &mut files);
         let (manifests, problems) = gathered(&files);
         let names = manifests.into_keys().map(ToString::to_string);
         (names.collect(), problems.into_values().collect())
@@ -372,12 +515,12 @@ mod tests {
             let path = directory.path().join("deny.yaml");
             let mut files = BTreeMap::new();
             fs::write(&path, POLICY).unwrap();
-            read_changed(directory.path(), &mut files).unwrap();
+            read_changed(policy_files::list(directory.path()).unwrap(), &mut files);
             let rest: Vec<_> = POLICY.lines().take(line).collect();
             fs::write(&path, rest.join("\n")).unwrap();
             // The second time, the file is not being written any more.
             for _ in 0..2 {
-                read_changed(directory.path(), &mut files).unwrap();
+                read_changed(policy_files::list(directory.path()).unwrap(), &mut files);
             }
             let (manifests, problems) = gathered(&files);
             assert_eq!(

@@ -1,8 +1,7 @@
-//! Keeps the network policies: reads them, announces this node's pods, and brings the kernel's
-//! rules up to date. Each has its own task, so that a slow disk delays no rule.
+//! Keeps the network policies: announces this node's pods, and brings the kernel's rules up to
+//! date. Other tasks read the policies, so that a slow disk delays no rule.
 
-use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,9 +13,7 @@ use tokio::time::Instant;
 use wire::{PeerId, Trouble};
 
 use super::enforcement::{Enforcement, LookupUpkeep, Progress};
-use super::files::PolicyFiles;
 use super::records::Records;
-use crate::conditions::Conditions;
 use crate::driver::NodeHandle;
 use crate::driver::forwarder::Forwarder;
 use crate::driver::questions::ACKS;
@@ -38,21 +35,12 @@ const SETTLED: Duration = Duration::from_millis(4900);
 /// Starts the tasks.
 pub(crate) fn follow(
     tasks: &mut Tasks,
-    (settings, conditions): (&Arc<Settings>, &Conditions),
+    settings: &Arc<Settings>,
     enforcement: &Enforcement,
     inventory: &Inventory,
     (node, forwarder): (&NodeHandle, &Forwarder),
     lost_tables: watch::Receiver<()>,
 ) {
-    match settings.policies.clone() {
-        Some(directory) => tasks.keep(Files {
-            files: enforcement.read(|all| PolicyFiles::new(directory, all.manifests())),
-            enforcement: enforcement.clone(),
-            conditions: conditions.clone(),
-        }),
-        None if settings.is_pod_network() => {}
-        None => enforcement.advance(Progress::Current),
-    }
     tasks.keep(Enforcer {
         enforcement: enforcement.clone(),
         inventory: inventory.clone(),
@@ -62,9 +50,11 @@ pub(crate) fn follow(
         announced: None,
         left_out: 0,
         acked: BTreeMap::new(),
+        reinstalled: BTreeSet::new(),
     });
     tasks.keep(Meeting {
         enforcement: enforcement.clone(),
+        node: node.clone(),
         forwarder: forwarder.clone(),
         progress: enforcement.follow_progress(),
         started: Instant::now(),
@@ -92,36 +82,6 @@ pub(crate) fn follow(
     });
 }
 
-/// Reads the directory of `--policies`.
-struct Files {
-    files: PolicyFiles,
-    enforcement: Enforcement,
-    conditions: Conditions,
-}
-
-impl Reconciler for Files {
-    const NAME: &str = "the directory of policies";
-    const ON_HANG: Option<Trouble> = Some(Trouble::PolicyFiles);
-    const SOURCE: Source = Source::Files;
-
-    fn may_rest(&self) -> bool {
-        self.files.is_settled()
-    }
-
-    fn files(&self) -> Vec<PathBuf> {
-        vec![self.files.directory.clone()]
-    }
-
-    fn interval(&self) -> Duration {
-        INTERVAL
-    }
-
-    async fn run(&mut self) -> Findings {
-        self.files.update(&self.enforcement, &self.conditions).await;
-        Ok(Vec::new())
-    }
-}
-
 /// Passes each change on: to the other nodes, and to the kernel.
 struct Enforcer {
     enforcement: Enforcement,
@@ -134,6 +94,8 @@ struct Enforcer {
     left_out: usize,
     /// The numbers that other nodes announce, and when each was last acknowledged.
     acked: BTreeMap<PeerId, (u64, Instant)>,
+    /// The reinstalled peers whose links wait for the kernel's rules.
+    reinstalled: BTreeSet<PeerId>,
 }
 
 impl Enforcer {
@@ -163,7 +125,7 @@ impl Reconciler for Enforcer {
     const WAITS: Duration = SLOW_COMMIT;
 
     fn interval(&self) -> Duration {
-        match self.acked.is_empty() {
+        match self.acked.is_empty() && self.reinstalled.is_empty() {
             true => RARELY,
             false => INTERVAL,
         }
@@ -197,6 +159,7 @@ impl Reconciler for Enforcer {
         // While the policies are read, the kernel keeps the rules of the last run.
         let follows = !enforcement.is_on() || enforcement.progress() > Progress::Reading;
         let reinstalled = follows.then(|| self.inventory.take_reinstalled());
+        self.reinstalled.extend(reinstalled.into_iter().flatten());
         // The condition says why it fails.
         let is_stuck = enforcement.enforce().await.is_err() && is_judging;
         self.inventory
@@ -204,8 +167,11 @@ impl Reconciler for Enforcer {
         if is_judging && !is_stuck {
             self.acknowledge(&inventory).await;
         }
-        for id in reinstalled.into_iter().flatten() {
-            self.node.may_link(id).await;
+        // Rules that the kernel has kept may allow their former pods.
+        if !is_stuck || enforcement.has_current_rules() {
+            for id in std::mem::take(&mut self.reinstalled) {
+                self.node.may_link(id).await;
+            }
         }
         let left_out = (left_out > 0).then(|| {
             format!(
@@ -227,6 +193,7 @@ impl Reconciler for Enforcer {
 /// Ends the waits of a start, and finds machines without weft.
 struct Meeting {
     enforcement: Enforcement,
+    node: NodeHandle,
     forwarder: Forwarder,
     progress: watch::Receiver<Progress>,
     started: Instant,
@@ -264,7 +231,16 @@ impl Reconciler for Meeting {
              started: check the API server, or the directory of --policies"
                 .to_owned()
         });
-        let separated = enforcement.separated().map(|(address, node)| {
+        let mut separated = enforcement.separated();
+        if let Some((_, name)) = separated.clone() {
+            // The absence of a roaming host is no fault.
+            let roams = self
+                .node
+                .read(move |node, _| node.mesh().roaming().contains(&name));
+            let roams = roams.await == Some(true);
+            separated.take_if(|_| roams);
+        }
+        let separated = separated.map(|(address, node)| {
             format!(
                 "the pod at {address} cannot talk to {node} and its pods, because that node may take it \
                  for an earlier pod: start its router, see its status, or remove the node"
@@ -391,7 +367,9 @@ mod tests {
     use crate::host::tests::machine::{on_machine, pass};
     use crate::host::tests::{shell, shortcuts};
     use crate::inventory::OwnPod;
+    use crate::policies::sources;
     use crate::rules::PodInterface;
+    use crate::state::StateDir;
 
     #[test]
     #[ignore = "needs root: .ci/run"]
@@ -439,9 +417,11 @@ mod tests {
                 (settings, &bench.conditions),
                 (&lone_node(), &Forwarder::default()),
             );
+            let state = (&StateDir::new(&settings.state_dir), false);
+            sources::follow(&mut bench.tasks, own, &enforcement, node.0, state);
             follow(
                 &mut bench.tasks,
-                own,
+                settings,
                 &enforcement,
                 &inventory,
                 node,

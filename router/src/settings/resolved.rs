@@ -46,6 +46,8 @@ pub struct Settings {
     pub listen: Option<IpAddr>,
     /// Address for metrics and health; `None` if disabled.
     pub metrics_address: Option<SocketAddr>,
+    /// Whether only loopback and the bridge lead there.
+    pub is_metrics_local: bool,
     /// Address for health only; `None` if disabled.
     pub health_address: Option<SocketAddr>,
     /// The address ranges of the pods.
@@ -66,12 +68,16 @@ pub struct Settings {
     pub password_file: Option<PathBuf>,
     /// Whether that is the file of the host's default network.
     pub inherits_password: bool,
+    /// Whether a new host may start without a password.
+    pub allow_anyone: bool,
     /// Name of the cluster's Secret with the password, if any.
     pub password_secret: Option<String>,
     /// Whether nodes without a password are accepted although this one has one.
     pub password_transition: bool,
     /// Whether pods' frames are encrypted; `None` if that depends on the password.
     pub encryption: Option<bool>,
+    /// Whether they are encrypted between public addresses, although `encryption` is off.
+    pub encrypts_public: bool,
     /// The accepted nodes; empty for all that have the password.
     pub allow_identity: BTreeSet<Fingerprint>,
     /// Networks in which frames are not encrypted, if both sides agree.
@@ -119,8 +125,17 @@ pub struct Settings {
     pub route_table: Option<u32>,
     /// Whether network policies are enforced.
     pub network_policy: bool,
-    /// Directory with network policies, if any.
+    /// Directory with network policies, if the settings name one.
     pub policies: Option<PathBuf>,
+    /// Whether they do, or the start has found policies elsewhere: see [`Self::use_policies`].
+    pub has_policies: bool,
+    /// Whether `network_policy` and `spoof_guard` depend on that, because they are not given.
+    pub(super) follows_policies: [bool; 2],
+    /// Whether the admin's policies apply; `None` if [`Defaults`](crate::state::Defaults) decides.
+    pub admin_policies: Option<bool>,
+    /// Whether the network's other files in `/etc/weft` apply, because no `--config` names another
+    /// place.
+    pub is_of_host: bool,
     /// The resolvers whose answers count for policies; empty to find them.
     pub policy_resolvers: Vec<IpAddr>,
     /// The bits of connections' marks for [`PolicyRules`](crate::policies::rules::PolicyRules).
@@ -215,6 +230,9 @@ pub enum PodsToNodes {
     /// Over the overlay if the underlay misses the address.
     #[default]
     Auto,
+    /// What the start makes of `Auto` with encryption: over the overlay, unless the address may be
+    /// that of a machine near this one.
+    Encrypted,
     /// Always over the overlay.
     Overlay,
     /// Like any other machine.
@@ -236,9 +254,32 @@ impl Settings {
     pub fn set_ranges(&mut self, ranges: Ranges) {
         let dual = Ranges::parse("dual", &ranges.to_string()).ok();
         self.ranges = dual.filter(|_| self.is_dual).unwrap_or(ranges);
+        self.write("range", self.ranges.to_string());
+    }
+
+    /// Turns on what `--policies` turns on, for policies from elsewhere.
+    pub fn use_policies(&mut self) {
+        self.has_policies = true;
+        if self.follows_policies[0] {
+            self.network_policy = true;
+            self.write("network_policy", "on");
+        }
+        if self.follows_policies[1] {
+            self.spoof_guard = true;
+            self.write("spoof_guard", "on");
+        }
+    }
+
+    fn write(&mut self, key: &str, value: impl Into<toml::Value>) {
         let mut file: toml::Table = self.file.parse().unwrap_or_default();
-        file.insert("range".to_owned(), self.ranges.to_string().into());
+        file.insert(key.to_owned(), value.into());
         self.file = file.to_string();
+    }
+
+    /// The directory of policies that counts if the settings name none. It need not exist.
+    pub fn default_policies(&self) -> Option<PathBuf> {
+        let counts = self.is_of_host && !self.kubernetes && self.policies.is_none();
+        counts.then(|| super::beside_file(&self.network, "policies"))
     }
 
     /// The addresses of the ring that can move between nodes, if the range is large enough.
@@ -271,10 +312,11 @@ impl Settings {
         Ok(())
     }
 
-    /// Networks in which frames are not encrypted if the other side agrees. All networks if
-    /// encryption is off.
+    /// Networks in which frames are not encrypted if the other side agrees. All networks, or all
+    /// private ones, if encryption is off.
     pub fn plain_subnets(&self) -> Vec<IpNet> {
         match self.encryption {
+            Some(false) if self.encrypts_public => mesh::links::PRIVATE.into(),
             Some(false) => vec![Ipv4Net::default().into(), Ipv6Net::default().into()],
             _ => self.trusted_subnets.clone(),
         }

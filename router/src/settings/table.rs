@@ -205,6 +205,14 @@ const SECURITY: &[Setting] = &[
         ),
     ),
     see(
+        "security.md#the-password",
+        flag(
+            "allow_anyone",
+            "let a new host start without a password, so that any machine can join; no effect \
+             beside a password",
+        ),
+    ),
+    see(
         "install.md#password",
         one(
             "password_secret",
@@ -261,7 +269,7 @@ const SECURITY: &[Setting] = &[
         "network-policy.md",
         switch(
             "network_policy",
-            "(on with --kubernetes or --policies)",
+            "(on with --kubernetes, or with policies)",
             "enforce network policies on this node's pods",
         ),
     ),
@@ -270,8 +278,18 @@ const SECURITY: &[Setting] = &[
         one(
             "policies",
             "DIR",
-            "(none)",
-            "directory with network policies as YAML files, without Kubernetes; the same on all nodes",
+            "(/etc/weft/policies, if it exists)",
+            "directory with network policies as YAML files, without Kubernetes; those of the admin \
+             apply on all hosts",
+        ),
+    ),
+    see(
+        "network-policy.md#without-kubernetes",
+        switch(
+            "admin_policies",
+            "(on, unless an update from 0.4.0 would change what applies)",
+            "enforce the admin's policies besides this host's own; on the admin, off also keeps \
+             its files to itself",
         ),
     ),
     see(
@@ -293,7 +311,7 @@ const SECURITY: &[Setting] = &[
     ),
     switch(
         "spoof_guard",
-        "(on with --kubernetes or --policies)",
+        "(on with --kubernetes, or with policies)",
         "drop pods' frames with a forged source MAC or IP address",
     ),
 ];
@@ -354,7 +372,8 @@ const PACKETS: &[Setting] = &[
             "pods_to_nodes",
             "auto|overlay|underlay",
             "auto",
-            "how pods reach other nodes' own addresses; auto takes the overlay to nodes behind NAT",
+            "how pods reach other nodes' own addresses; auto takes the overlay with \
+             encryption, and to nodes behind NAT",
         ),
     ),
     one(
@@ -478,9 +497,10 @@ const MACHINE: &[Setting] = &[
     ),
     one(
         "metrics_address",
-        "ADDRESS:PORT|off",
-        "[::]:6782",
-        "address of /metrics (Prometheus), /healthz and /readyz; [::] includes IPv4",
+        "ADDRESS:PORT|local|off",
+        "(local; with --kubernetes, [::]:6782)",
+        "address of /metrics (Prometheus), /healthz and /readyz; [::] includes IPv4; local is \
+         port 6782 on loopback and the bridge",
     ),
     flag(
         "metrics_all_peers",

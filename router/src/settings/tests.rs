@@ -480,7 +480,9 @@ fn to_toml_round_trips() {
             "--vni=0",
         ],
     ] {
-        let first = settings(line, "").unwrap();
+        let mut first = settings(line, "").unwrap();
+        // The file has a value for each.
+        first.follows_policies = [false; 2];
         assert_eq!(settings(&[], first.to_toml()).unwrap(), first, "{line:?}");
     }
 }

@@ -7,10 +7,11 @@ use super::CniDirs;
 use super::resolved::{PodsToNodes, Settings};
 use super::table::{self, Form};
 use super::values::{
-    IpamInit, absolute_path, address_or_off, conn_limit, datapath, docker, duration, egress_marks,
-    egress_network, ifname, ipam_init, listen, log_level, marks, mtu, node_address, parsed,
-    pods_to_nodes, port, queues, rekey_interval, resolver, route_table, routed_network, secret,
-    shortcut, socket, spin, subnet, switch, trusted_subnet, worker_nice,
+    IpamInit, METRICS_EVERYWHERE, absolute_path, address_or_off, conn_limit, datapath, docker,
+    duration, egress_marks, egress_network, ifname, ipam_init, listen, log_level, marks,
+    metrics_address, mtu, node_address, parsed, pods_to_nodes, port, queues, rekey_interval,
+    resolver, route_table, routed_network, secret, shortcut, socket, spin, subnet, switch,
+    trusted_subnet, worker_nice,
 };
 use super::{DockerChoice, Endpoint, Given, Options, Problem, Source};
 use control::{Network, Ranges};
@@ -45,6 +46,14 @@ pub(super) fn validate(
     let on_if = |is_on| if is_on { "on" } else { "off" };
     let judges = on_if(!is_second && (kubernetes || policies.is_some()));
     let ranges = v.ranges();
+    let metrics = v.network.default_of("metrics_address");
+    let usual = if kubernetes {
+        METRICS_EVERYWHERE
+    } else {
+        "local"
+    };
+    let metrics = metrics.as_deref().unwrap_or(usual);
+    let (metrics, is_metrics_local) = v.read_or("metrics_address", metrics, metrics_address);
     let mut settings = Settings {
         name: v.name(host_name),
         network: v.network.clone(),
@@ -60,7 +69,8 @@ pub(super) fn validate(
         vni: v.read("vni", parsed),
         control_port,
         listen: v.read("listen", listen),
-        metrics_address: v.read("metrics_address", address_or_off),
+        metrics_address: metrics,
+        is_metrics_local,
         health_address: v.read("health_address", address_or_off),
         ranges,
         is_range_open: false,
@@ -73,9 +83,11 @@ pub(super) fn validate(
         cluster_starts: cluster || (kubernetes && seeds.is_empty()),
         seeds,
         password_file: v.optional("password_file", absolute_path),
+        allow_anyone: v.read("allow_anyone", switch),
         password_secret: v.optional("password_secret", secret),
         password_transition: v.read("password_transition", switch),
         encryption: v.optional("encryption", switch),
+        encrypts_public: false,
         allow_identity: v.fingerprints("allow_identity"),
         trusted_subnets: v.list("trusted_subnets", trusted_subnet),
         rekey_interval: v.read("rekey_interval", rekey_interval),
@@ -99,7 +111,12 @@ pub(super) fn validate(
         egress_marks: v.read("egress_marks", egress_marks),
         route_table: v.read("route_table", route_table),
         network_policy: v.read_or("network_policy", judges, switch),
+        has_policies: policies.is_some(),
         policies,
+        admin_policies: v.optional("admin_policies", switch),
+        follows_policies: ["network_policy", "spoof_guard"]
+            .map(|key| judges == "off" && !kubernetes && options.get(key).is_empty()),
+        is_of_host: false,
         policy_resolvers: v.list("policy_resolvers", resolver),
         policy_marks: v.read("policy_marks", marks),
         spoof_guard: v.read_or("spoof_guard", judges, switch),

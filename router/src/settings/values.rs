@@ -114,6 +114,16 @@ pub(super) fn address_or_off(text: &str) -> Result<Option<SocketAddr>, String> {
     }
 }
 
+/// The address, and whether only loopback and the bridge have it.
+pub(super) fn metrics_address(text: &str) -> Result<(Option<SocketAddr>, bool), String> {
+    let is_local = text.eq_ignore_ascii_case("local");
+    let address = address_or_off(if is_local { METRICS_EVERYWHERE } else { text });
+    let address = address.map_err(|error| error.replace(", or off", ", local, or off"))?;
+    Ok((address, is_local))
+}
+
+pub(super) const METRICS_EVERYWHERE: &str = "[::]:6782";
+
 /// The nodes that may start the range, or the cluster's choice.
 #[derive(Default)]
 pub(super) struct IpamInit {

@@ -10,10 +10,7 @@ use super::validate::plain;
 
 /// The file's path.
 pub fn environment_file(network: &Network) -> PathBuf {
-    match network.is_default() {
-        true => network.file().with_file_name("environment"),
-        false => network.file().with_extension("environment"),
-    }
+    super::beside_file(network, "environment")
 }
 
 /// Like systemd, it knows only UTF-8.

@@ -48,6 +48,10 @@ pub enum StateFile {
     Nodes,
     /// The admin, the member list and its invitation.
     Members,
+    /// The policies that the admin has signed.
+    Published,
+    /// See [`Defaults`](super::Defaults).
+    Defaults,
     /// The addresses at which links have reached other nodes.
     Links,
     /// The interfaces and the MTU of the routes to them.
@@ -69,7 +73,7 @@ impl StateFile {
     pub const OF_PASSWORD: [Self; 3] = [Self::Keys, Self::KeysOrigin, Self::Secret];
 
     /// All files.
-    pub const ALL: [Self; 27] = [
+    pub const ALL: [Self; 29] = [
         Self::Identity,
         Self::Machine,
         Self::Boot,
@@ -90,6 +94,8 @@ impl StateFile {
         Self::Peers,
         Self::Nodes,
         Self::Members,
+        Self::Published,
+        Self::Defaults,
         Self::Links,
         Self::Underlay,
         Self::Docker,
@@ -122,6 +128,8 @@ impl StateFile {
             Self::Peers => "peers.json",
             Self::Nodes => "nodes",
             Self::Members => "members",
+            Self::Published => "admin-policies",
+            Self::Defaults => "defaults.json",
             Self::Links => "links.json",
             Self::Underlay => "underlay.json",
             Self::Docker => "docker.json",

@@ -173,7 +173,14 @@ const fn works(state: LinkState) -> bool {
 /// Why pods here reach no other node although other nodes answer on the mesh port. If none answers,
 /// they are down and this node is not at fault.
 fn isolated(mesh: &NodeView) -> Option<Reason> {
-    if !mesh.answered || mesh.links.iter().any(|link| works(link.state)) {
+    // A roaming host may be in a network that passes only TCP.
+    let mut reachable = mesh
+        .peers
+        .iter()
+        .filter(|peer| peer.hops.is_some())
+        .peekable();
+    let only_roaming = reachable.peek().is_some() && reachable.all(|peer| peer.roaming);
+    if !mesh.answered || only_roaming || mesh.links.iter().any(|link| works(link.state)) {
         return None;
     }
     let links = mesh.links.iter();

@@ -57,6 +57,8 @@ pub struct Reporter {
     pub(crate) awaits_docker: Arc<AtomicBool>,
     /// Whether a readiness probe has arrived.
     pub(crate) was_probed: AtomicBool,
+    /// Whether the router that this one has replaced may still return.
+    pub(crate) is_on_trial: AtomicBool,
     /// HTTP connections closed to make room for new ones.
     pub(crate) http_dropped: Arc<AtomicU64>,
     /// Messages and requests of surveys that were invalid, or too many at once.
@@ -178,6 +180,9 @@ impl Reporter {
             left: mesh.left,
             discovery: settings.discovery,
             roaming: settings.roaming,
+            started_pod: std::env::var("POD_NAME")
+                .ok()
+                .filter(|_| !self.is_on_trial.load(Relaxed)),
             connections: mesh.peers.iter().filter(|peer| peer.connected).count() as u64,
             conn_limit: settings.conn_limit as u64,
             pods: (given.count() + self.endpoints.foreign()) as u64,
@@ -206,6 +211,7 @@ impl Reporter {
             offloads,
             password_required,
             encrypted: password_required && settings.encryption != Some(false),
+            encrypts_public: password_required && settings.encrypts_public,
             trusted_subnets: settings.trusted_subnets.clone(),
             shortcut: settings.shortcut.map(|_| self.shortcut.status()),
         }

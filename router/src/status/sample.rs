@@ -17,6 +17,7 @@ pub(crate) fn status() -> Status {
         left: false,
         discovery: true,
         roaming: false,
+        started_pod: None,
         connections: 1,
         conn_limit: 200,
         pods: 1,
@@ -39,6 +40,7 @@ pub(crate) fn status() -> Status {
         offloads: vec!["tso".to_owned(), "udp-gso".to_owned()],
         password_required: false,
         encrypted: false,
+        encrypts_public: false,
         trusted_subnets: Vec::new(),
         shortcut: None,
     };

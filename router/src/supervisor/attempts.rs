@@ -43,7 +43,8 @@ impl Attempts {
     pub(super) fn new(settings: &Settings, password: Option<&str>) -> Option<Self> {
         let pod = std::env::var("POD_NAME").ok()?;
         let file = settings.password_file.as_ref();
-        let in_file = file.and_then(|file| Some(Passwords::read(file).ok()?.text()));
+        let in_file =
+            file.and_then(|file| Some(Passwords::read_for(file, &settings.state_dir).ok()?.text()));
         let mut hash = Context::new(&SHA256);
         hash.update(settings.to_toml().as_bytes());
         hash.update(password.unwrap_or_default().as_bytes());

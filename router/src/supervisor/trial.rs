@@ -10,8 +10,9 @@ use wire::Trouble;
 
 use crate::settings::Settings;
 
-/// How long a new router is watched. `minReadySeconds` in deploy/surge.yaml is longer.
-const WATCHED: Duration = Duration::from_secs(40);
+/// How long a new router without losses is watched. A changed password has ended the links by then,
+/// and the health checks have had their turns.
+const WATCHED: Duration = Duration::from_secs(12);
 /// How long losses may last without getting fewer. A large cluster needs time for all links.
 const PATIENCE: Duration = Duration::from_secs(5);
 /// Conditions that do not speak against a new router.
@@ -210,7 +211,7 @@ mod tests {
 
     #[test]
     fn lasting_loss_fails_whenever_it_begins() {
-        for begin in 0..=40 {
+        for begin in 0..=12 {
             let expected = (false, 20.max(begin + 5));
             assert_eq!(verdict(|second| (second >= begin).into()), expected);
             let wavering = |second: u64| second.checked_sub(begin).map_or(0, |n| 1 + n % 3);
@@ -224,7 +225,7 @@ mod tests {
             assert!(verdict(|second| (at..at + 5).contains(&second).into()).0);
             assert_eq!(
                 verdict(|second| at.saturating_sub(second / 4)),
-                (true, 40.max(4 * at))
+                (true, 12.max(4 * at))
             );
         }
     }

@@ -304,6 +304,7 @@ impl<'a> Host<'a> {
     fn output(&self, script: &str) -> Output {
         let mut command = Command::new("nsenter");
         command.args(["--target", self.pid(), "--all", "env", "-i", "HOME=/root"]);
+        command.arg("WEFT_ALLOW_ANYONE=true");
         command.args([
             "PATH=/usr/local/bin:/usr/sbin:/usr/bin",
             "timeout",

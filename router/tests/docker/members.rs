@@ -148,7 +148,10 @@ fn removed_laptop_stays_out_and_the_others_lose_no_packet() {
     let first_token = hosts.follow("Connect them");
     hosts
         .vps
-        .until("ss -lnt | grep 127.0.0.1:6782; weft status --wait");
+        .until("weft status --wait; ss -lnt | grep '%weft:6782'");
+    hosts
+        .vps
+        .run("ss -lnt | grep :6782 >ports; not grep -v -e %lo: -e %weft: ports");
     hosts
         .home
         .run("script -qec 'weft ps' /dev/null | grep '^wiki  *10\\.'");
@@ -280,7 +283,7 @@ fn network_outlives_a_reinstall_a_new_address_and_its_admin() {
     assert_eq!(hosts.home.address("db"), db);
 
     hosts.vps.halt();
-    hosts.follow("Replace the admin");
+    hosts.follow("Replace a lost admin");
     let finds_db = "docker run --rm --network weft alpine timeout 5 wget -qO- db";
     for host in [&hosts.home, &hosts.laptop] {
         assert_eq!(host.run("weft admin"), "home");
@@ -295,4 +298,91 @@ fn network_outlives_a_reinstall_a_new_address_and_its_admin() {
         .vps
         .run(&format!("weft remove laptop || :; not {finds_db}"));
     hosts.laptop.until(&format!("{finds_db}; {IS_GOOD}"));
+}
+
+/// Only `web` may reach the wiki.
+const POLICY: &str = "mkdir /etc/weft/policies; cat >/etc/weft/policies/wiki.yaml <<END
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata: {name: wiki}
+spec:
+  podSelector: {matchLabels: {app: wiki}}
+  ingress: [{from: [{podSelector: {matchLabels: {app: web}}}]}]
+END";
+
+impl<'a> Hosts<'a> {
+    /// Runs the wiki on this host, and checks the policy from each one.
+    fn check_policy_with_wiki_on(&self, host: &Host<'_>) {
+        host.until("weft status --wait");
+        host.run("docker run -d --network weft --name closed -l app=wiki nginx");
+        let get = "--rm --network weft alpine timeout 3 wget -qO- closed";
+        for client in self.all() {
+            client.until(&format!("docker run -l app=web {get}"));
+            client.run(&format!("not docker run {get}"));
+            client.until(IS_GOOD);
+        }
+        host.run("docker rm -f closed");
+    }
+
+    /// Replaces a host by a new machine that has only the backup.
+    fn lose(&mut self, lans: &'a [Lan; 3], name: &str) {
+        let host = match name {
+            "vps" => &mut self.vps,
+            "home" => &mut self.home,
+            _ => &mut self.laptop,
+        };
+        let backup = host.run(&format!("{}; base64 weft-backup.tar.gz", backup()));
+        host.halt();
+        *host = installed(lans, name);
+        host.run(&format!("echo '{backup}' | base64 -d >weft-backup.tar.gz"));
+    }
+}
+
+fn backup() -> &'static str {
+    commands("Back up and reinstall")[0].1
+}
+
+#[test]
+#[ignore = "needs a Docker host: .ci/full"]
+fn each_host_is_lost_in_turn_and_the_policy_holds() {
+    let lans = lans();
+    let mut hosts = Hosts::new(&lans);
+    hosts.follow("Connect them");
+    hosts.vps.run(POLICY);
+    hosts.follow("Add a host");
+    hosts.check_policy_with_wiki_on(&hosts.laptop);
+
+    hosts.lose(&lans, "laptop");
+    hosts.follow("Remove a host");
+    hosts.laptop.run("tar -xzf weft-backup.tar.gz -C /etc");
+    hosts.enter(&commands("Add a host")[..2]);
+    hosts.check_policy_with_wiki_on(&hosts.laptop);
+
+    hosts.lose(&lans, "home");
+    hosts.enter(&commands("Back up and reinstall")[1..]);
+    hosts.check_policy_with_wiki_on(&hosts.home);
+
+    hosts.lose(&lans, "vps");
+    hosts.follow("Replace a lost admin");
+    hosts.home.run("test -s /etc/weft/policies/wiki.yaml");
+    hosts.vps.run("systemctl enable ufw; ufw --force enable");
+    hosts.enter(&commands("Connect them")[..2]);
+    hosts.follow("Reinstall the public server");
+    hosts.check_policy_with_wiki_on(&hosts.vps);
+
+    hosts.home.run("weft admin vps; rm /etc/weft/policies/*");
+    hosts.laptop.halt();
+    hosts.follow("Hand over to another admin");
+    hosts.laptop.boot();
+    hosts.laptop.until("test $(weft admin) = home");
+    hosts.check_policy_with_wiki_on(&hosts.laptop);
+
+    // A container reaches a published port of another host over the overlay.
+    hosts
+        .vps
+        .run("docker run -d --network weft -p 8080:80 nginx");
+    hosts.home.until("weft status egress | grep 192.0.2.1");
+    hosts
+        .home
+        .until("docker run --rm --network weft alpine timeout 3 wget -qO- 192.0.2.1:8080");
 }

@@ -179,7 +179,7 @@ fn short_form_covers_every_value() {
     let underlays = UNDERLAYS.iter().map(|underlay| underlay.name);
     assert_eq!(names(|case| case.underlay.name), underlays.collect());
     let events = values::all_events().map(|event| event.name);
-    // A surge's trial takes 40 s, and the build of the last release takes minutes.
+    // A surge's trial takes 12 s, and the build of the last release takes minutes.
     let long = [SURGE.name, UPDATE.name, OLD_PEER.name, "last_release"];
     let events = events.filter(|name| !long.contains(name));
     assert_eq!(names(|case| case.event.name), events.collect());

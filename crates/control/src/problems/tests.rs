@@ -161,7 +161,7 @@ fn problem_names_its_cause_and_extent() {
     let texts = texts(&found);
     let expected = [
         "node-03 does not answer any of 8 nodes: no answer to probes. Check that the node and its \
-         router run, and that no firewall blocks them. If it is permanently gone: weft rmpeer node-03",
+         router run, and that no firewall blocks them. If it is permanently gone: weft remove node-03, or in Kubernetes, delete its Node",
         "node-05 loses 9 % of round trips on 7 of 8 links: the bad links share this node: check its \
          cable, port or bond",
     ];

@@ -416,7 +416,7 @@ fn a_full_range_error_names_nodes_with_free_addresses() {
     );
     assert_eq!(
         error.remedy(),
-        "start it. If it is permanently gone, delete its Node or run weft rmpeer c"
+        "start it. If it is permanently gone, delete its Node or run weft remove c"
     );
     world.remove("b", "c");
     world.crash("a");

@@ -142,10 +142,9 @@ impl Visit<'_> {
         ensure!(!idle.is_zero(), in_use);
         Ok(Err(format!(
             "{in_use}. That host has been unreachable for {}. If it is gone for good, first run \
-             weft rmpeer{} {name} on {}",
+             weft remove{} {name} on the admin, and take its new token",
             humantime::format_duration(*idle),
             self.settings.network.flag(),
-            self.host
         )))
     }
 

@@ -19,7 +19,7 @@ use super::service::Service;
 use crate::cli::cni::clean_up;
 use crate::cli::status::follow::knows_others;
 use crate::cli::uninstall::remove_from_docker;
-use crate::driver::ipam_store;
+use crate::driver::{ipam_store, members};
 use crate::install::{CONFLIST, PLUGIN, podman};
 use crate::state::StateFile;
 
@@ -116,6 +116,13 @@ impl Change<'_> {
                     self.backup.add(&loopback)?;
                 }
             }
+        }
+        // Before the password, which must not admit a host alone.
+        let mark = members::mark(&settings.network);
+        match setup.has_list {
+            Some(true) if !mark.exists() => self.backup.write(&mark, members::MARK, 0o644)?,
+            Some(false) if mark.exists() => fs::remove_file(self.backup.add(&mark)?)?,
+            _ => {}
         }
         // The password comes first, so the settings never name a missing file.
         if let (Some(file), Some(passwords)) = (&setup.new_password_file, &setup.passwords) {

@@ -322,6 +322,9 @@ pub(super) fn encryption(overlay: &OverlayStatus) -> &'static str {
     match (overlay.encrypted, overlay.password_required) {
         (true, _) if overlay.trusted_subnets.is_empty() => "encrypted",
         (true, _) => "encrypted except in trusted subnets",
+        (false, true) if overlay.encrypts_public => {
+            "password required, pods' frames not encrypted in private networks"
+        }
         (false, true) => "password required, pods' frames not encrypted",
         (false, false) => "not encrypted, no password required",
     }

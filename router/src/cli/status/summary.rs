@@ -9,6 +9,9 @@ use super::{network, span};
 use crate::cli::shown;
 use crate::cli::terminal::{PLAIN, paint};
 
+/// Control connections notice within this time of the link's failure that a peer has lost power.
+const GOSSIP_LAG_SECS: u64 = 15;
+
 /// Columns of the smallest common terminal.
 const WIDTH: usize = 80;
 /// Width of the label column.
@@ -139,7 +142,14 @@ fn links(status: &Status) -> String {
         0 => up,
         _ => {
             let names = status.off.iter().map(|peer| &peer.name);
-            format!("{up}, {} roaming and off", control::first_few(names, 2))
+            let is_on = |peer: &PeerStatus| {
+                peer.control_hops.is_some() && peer.since_secs >= GOSSIP_LAG_SECS
+            };
+            let state = match status.off.iter().any(is_on) {
+                true => "out of reach",
+                false => "off",
+            };
+            format!("{up}, {} roaming and {state}", control::first_few(names, 2))
         }
     };
     format!("{up}, {}", network::encryption(&status.overlay))

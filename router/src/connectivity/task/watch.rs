@@ -224,11 +224,12 @@ pub(super) async fn keep_watch(
 /// The links that the next turn may check, and those in use among them. Each node of a large cluster
 /// begins at another place.
 async fn next_links(handles: &Handles, watch: &Watch) -> (Vec<LinkView>, Vec<PeerId>) {
-    let ((last, mut ids), me) = (watch.position(), handles.id);
+    let ((last, suspects), me) = (watch.position(), handles.id);
     let last_in_use = watch.last_in_use().unwrap_or(me);
+    let is_roaming = handles.settings.roaming;
     let read = handles.node.read(move |node, now| {
         let links = node.probed_links()?;
-        let mut working = 0;
+        let (mut ids, mut working) = (suspects.clone(), 0);
         let next = links.after(last.unwrap_or(me)).take_while(|(_, state)| {
             working += usize::from(matches!(state, LinkState::Up | LinkState::Degraded));
             working <= AHEAD
@@ -241,6 +242,12 @@ async fn next_links(handles: &Handles, watch: &Watch) -> (Vec<LinkView>, Vec<Pee
         ids.extend(&in_use);
         ids.sort_unstable();
         ids.dedup();
+        // A roaming host checks its links itself, and only while pods use them: it may pay for each
+        // byte.
+        ids.retain(|id| match is_roaming {
+            true => in_use.contains(id) || suspects.contains(id),
+            false => !node.mesh().peer(*id, now).is_some_and(|peer| peer.roaming),
+        });
         let views = ids.into_iter().filter_map(|id| links.view(id, now));
         Some((views.collect(), in_use))
     });

@@ -103,7 +103,7 @@ impl Follower {
         members: &[Listed],
     ) -> Result<Vec<Network>, DockerError> {
         let (settings, mut found) = (&self.handles.settings, Vec::new());
-        if settings.policies.is_none() {
+        if !settings.has_policies {
             return Ok(found);
         }
         let mut names: BTreeSet<_> = members.iter().flat_map(Listed::all_networks).collect();

@@ -12,13 +12,7 @@ use crate::shared::clock::since_1970;
 use crate::state::{StateDir, StateFile};
 
 /// What a node was at the last write. Only changes of this are written.
-type Summary = (
-    PeerId,
-    PeerName,
-    [Option<SocketAddr>; 2],
-    [bool; 2],
-    Access,
-);
+type Summary = (PeerId, PeerName, [Option<SocketAddr>; 2], [bool; 2], Access);
 
 /// The addresses and entries of other nodes, with their files.
 #[derive(Debug)]

@@ -148,7 +148,8 @@ impl PeerMonitor {
         let Some(known) = self.node.read(|node, now| node.mesh().known(now)).await else {
             return Ok(false);
         };
-        let known: BTreeSet<_> = known.iter().map(|node| node.entry.id).collect();
+        let known = known.iter().filter(|node| !node.entry.roaming);
+        let known: BTreeSet<_> = known.map(|node| node.entry.id).collect();
         let mut linked = self.linked.clone();
         linked.retain(|id, _| known.contains(id));
         self.pending.retain(
@@ -162,7 +163,7 @@ impl PeerMonitor {
             let has_moved = link.endpoint.is_ipv6() && linked.get(id).is_some_and(IpAddr::is_ipv4);
             let may_return =
                 !self.debounce(PendingChange::LinkMovedToIpv6(*id), has_moved) && has_moved;
-            if link.relay.is_none() && !is_outside && !may_return {
+            if known.contains(id) && link.relay.is_none() && !is_outside && !may_return {
                 linked.insert(*id, link.endpoint.ip().to_canonical());
             }
         }
@@ -219,7 +220,12 @@ impl PeerMonitor {
         let has_device = settings.has_kernel_path(self.has_password);
         let before = std::mem::take(&mut self.suspected);
         let mut lasting = Vec::new();
-        for peer in &view.peers {
+        // The network that a roaming host is in today must not decide the MTU of all.
+        for peer in view
+            .peers
+            .iter()
+            .filter(|peer| !peer.roaming && !settings.roaming)
+        {
             let has_devices = has_device && peer.kernel_port == settings.kernel_vxlan_port();
             let wanted = has_devices.then(|| settings.datapath.unwrap_or(NextHop::Vxlan));
             if let Some((_, link)) = view.links.get(&peer.id)
