@@ -10,3 +10,5 @@ apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources:
   - weft.yaml
+  # Needs Kubernetes 1.30.
+  - admission.yaml

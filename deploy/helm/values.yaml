@@ -56,8 +56,8 @@ extraVolumeMounts: []
 # Of the router. Merged with its requests of 100m CPU and 64Mi memory.
 resources: {}
 
-# Of the DaemonSet. The default is a rolling update, one node at a time. With
-# rollingUpdate.maxSurge, encrypted traffic goes on meanwhile (docs/install.md).
+# Of the DaemonSet. By default, one node at a time starts the new router beside the old one, so that
+# traffic goes on. With rollingUpdate.maxSurge 0, the old one stops first (docs/install.md).
 updateStrategy: {}
 annotations: {}
 podAnnotations: {}

@@ -117,7 +117,10 @@ fn every_object_is_valid() {
     }
     assert_eq!(kinds.len(), 12);
     let listed = objects("kustomization.yaml");
-    assert_eq!(listed[0]["resources"], serde_json::json!(["weft.yaml"]));
+    assert_eq!(
+        listed[0]["resources"],
+        serde_json::json!(["weft.yaml", "admission.yaml"])
+    );
 }
 
 #[test]
@@ -379,7 +382,9 @@ fn settings_in_the_manifest_are_valid() {
 #[test]
 fn settings_in_the_packages_are_valid() {
     let mut weft = Command::new(env!("CARGO_BIN_EXE_weft"));
-    let weft = weft.args(["run", "--check", "--config"]).env_clear();
+    let weft = weft
+        .args(["run", "--check", "--allow-anyone", "--config"])
+        .env_clear();
     let output = weft.arg(deploy().join("weft.toml")).output().unwrap();
     assert!(output.status.success(), "{output:?}");
     let settings = String::from_utf8(output.stdout).unwrap();

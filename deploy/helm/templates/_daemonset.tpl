@@ -206,7 +206,11 @@ not about the password. A setting that only kubectl has changed leaves the check
   {{- $given := $root.Values.updateStrategy | default dict }}
   {{- $rolling := $given.rollingUpdate | default dict }}
   {{- $none := list "0" "0%" }}
+  {{- $isManual := eq ($given.type | default "") "OnDelete" }}
   {{- $surges := not (has ($rolling.maxSurge | default 0 | toString) $none) }}
+  {{- if and (not $isManual) (kindIs "invalid" $rolling.maxSurge) }}
+    {{- $surges = has ($rolling.maxUnavailable | default 0 | toString) $none }}
+  {{- end }}
   {{- if and $surges (not (has ($rolling.maxUnavailable | default 0 | toString) $none)) }}
     {{- fail "updateStrategy.rollingUpdate has both maxSurge and maxUnavailable: set one of them to 0" }}
   {{- else if and (not $surges) (has (toString $rolling.maxUnavailable) $none) }}
@@ -214,7 +218,6 @@ not about the password. A setting that only kubectl has changed leaves the check
   {{- end }}
   {{- $most := ternary $rolling.maxSurge $rolling.maxUnavailable $surges | default $spec.updateStrategy.rollingUpdate.maxUnavailable }}
   {{- if not (hasSuffix "%" (toString $most)) }}{{ $most = int $most }}{{ end }}
-  {{- $isManual := eq ($given.type | default "") "OnDelete" }}
   {{- if include "weft.passwordSplits" $root }}
     {{- $steps := "or change it in three steps, see \"Change the password with Helm\" in docs/install.md" }}
     {{- $live := lookup "apps/v1" "DaemonSet" (include "weft.namespace" $root) (include "weft.name" $root) }}
@@ -235,7 +238,9 @@ not about the password. A setting that only kubectl has changed leaves the check
     {{- if not (include "weft.passwordSplits" $root) }}
       {{- $_ := set $spec.updateStrategy "rollingUpdate" (dict "maxUnavailable" 0 "maxSurge" $most) }}
     {{- end }}
-    {{- $_ := set $spec "minReadySeconds" 50 }}
+    {{- $_ := set $spec "minReadySeconds" 0 }}
+    {{- $started := dict "command" (list (first $router.command) "started") }}
+    {{- $_ := set $router "startupProbe" (dict "exec" $started "periodSeconds" 1 "timeoutSeconds" 15 "failureThreshold" 900) }}
     {{- $_ := set $router "command" (append $router.command "--replace") }}
     {{- $_ := set $router.readinessProbe "failureThreshold" 12 }}
   {{- end }}

@@ -28,18 +28,24 @@ const DEPLOY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy");
 const CHART: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/helm");
 const DIGEST: &str = "sha256:0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef";
 
+/// The chart without surge, which is how the manifests update.
+fn plain(mut values: Value) -> Objects {
+    values["updateStrategy"] = json!({ "rollingUpdate": { "maxSurge": 0 } });
+    chart(&values)
+}
+
 #[test]
 #[ignore = "needs Helm: .ci/run"]
 fn chart_equals_the_manifest() {
     let manifest = fs::read_to_string(format!("{DEPLOY}/weft.yaml")).unwrap();
-    assert_eq!(chart(&json!({})), objects(&manifest));
+    assert_eq!(plain(json!({})), objects(&manifest));
 }
 
 #[test]
 #[ignore = "needs Helm: .ci/run"]
 fn second_network_equals_its_manifest_and_shares_no_name() {
     let manifest = fs::read_to_string(format!("{DEPLOY}/second-network.yaml")).unwrap();
-    let first = chart(&json!({ "secondNetwork": "vms" }));
+    let first = plain(json!({ "secondNetwork": "vms" }));
     assert_eq!(first, objects(&manifest));
 
     let mut ports = Vec::new();
@@ -70,7 +76,7 @@ fn second_network_equals_its_manifest_and_shares_no_name() {
 #[test]
 #[ignore = "needs Helm: .ci/run"]
 fn values_change_the_manifest() {
-    let mut expected = chart(&json!({}));
+    let mut expected = plain(json!({}));
     let daemonset = expected.get_mut("DaemonSet weft").unwrap();
     daemonset["metadata"]["annotations"] = json!({ "a": "b" });
     daemonset["spec"]["updateStrategy"]["rollingUpdate"]["maxUnavailable"] = json!("10%");
@@ -224,10 +230,11 @@ fn surge_equals_the_patch() {
             _ => *into = patch.clone(),
         }
     }
-    let mut expected = chart(&json!({}));
+    let mut expected = plain(json!({}));
     let patch = yaml(&format!("{DEPLOY}/surge.yaml"));
     merge(expected.get_mut("DaemonSet weft").unwrap(), &patch);
     for rolling in [
+        json!({}),
         json!({ "maxSurge": 1 }),
         json!({ "maxSurge": "1", "maxUnavailable": 0 }),
     ] {

@@ -39,11 +39,8 @@ pub(crate) fn update_with_surge_loses_no_encrypted_packet() {
         || (),
         || {
             let surge = documented(SURGE);
-            let no_pause = r#"kubectl -n kube-system patch daemonset weft -p '{"spec":{"minReadySeconds":0}}'"#;
-            sh(&format!("{surge}\n{no_pause}\n{ROLLED_OUT}"));
-            eventually("the old pods are gone", || routers().len() == 2);
-            // Restores the pause. Kubernetes replaces all pods at once that are younger than it.
             sh(&format!("{surge}\n{ROLLED_OUT}"));
+            eventually("the old pods are gone", || routers().len() == 2);
             stops_at_the_first_node(
                 "kubectl -n kube-system set env daemonset/weft -c weft WEFT_METRICS_ADDRESS=192.0.2.77:1",
                 "this update has failed",
