@@ -107,6 +107,12 @@ impl Config {
             timing: Timing::default(),
         }
     }
+
+    /// See [`Mesh::may_publish`](crate::Mesh::may_publish).
+    pub fn may_publish(&self) -> bool {
+        self.members.admin() == Some(self.me.id)
+            && (self.members.list().is_some() || !self.needs_list)
+    }
 }
 
 /// Table sizes. Each field says what happens when its table is full.

@@ -100,6 +100,12 @@ impl Members {
         }
     }
 
+    /// Whether the role of the admin has come from this node by handovers.
+    pub(crate) fn has_handed_over(&self, id: PeerId) -> bool {
+        let mut handovers = self.valid_handovers().iter();
+        handovers.any(|handover| handover.edition().signer == id)
+    }
+
     /// Lists and handovers share their numbers.
     fn next_serial(&self) -> u64 {
         let handover = self.handovers.last().map(|last| last.edition().serial);
@@ -118,7 +124,7 @@ impl Members {
     }
 
     /// Whether a former member, or the holder of a former token, may know the password.
-    pub fn has_barred_anybody(&self) -> bool {
+    pub fn has_revoked(&self) -> bool {
         // The list of `weft init` has only its signer.
         let is_first = |list: &MemberList| {
             list.serial() == 1
@@ -186,6 +192,10 @@ impl Members {
     /// If the admin itself sends it, it replaces any list of a former one, which may have signed more
     /// since. From other nodes it could be an old copy.
     pub(crate) fn take_list(&mut self, me: PeerId, list: &MemberList, sender: Option<PeerId>) {
+        // A former admin that returns still has such a list, and an old token its invitation.
+        if self.newcomers.has_ended(list.tag()) {
+            return;
+        }
         let is_offered = self.offer.iter().any(|offer| list.has_invitation(offer));
         let has_other_admin = self.list().is_some_and(|own| own.admin() != list.admin());
         // A former admin may have used the same number for a list that its successor has missed.
@@ -208,7 +218,7 @@ impl Members {
 
     /// Keeps the members and removals that the new list has not heard of.
     fn replace_list(&mut self, list: MemberList) {
-        let heard = self.removals();
+        let (heard, members) = (self.removals(), self.roll());
         let former = self.list.take();
         if let Some(former) = former.filter(|former| former.removals().is_some()) {
             self.newcomers.is_forked |= former.admin() != list.admin();
@@ -233,7 +243,10 @@ impl Members {
                 && (list.removals().is_none() || repeated.contains(&removal.id))
         };
         self.missed = &heard - &removals;
-        self.missed.retain(|removal| !is_barred(removal));
+        let has_rejoined =
+            |removal: &Removal| removal.id.is_some_and(|id| members.contains_key(&id));
+        self.missed
+            .retain(|removal| !is_barred(removal) && !has_rejoined(removal));
         (self.list, self.invitation) = (Some(list), None);
     }
 

@@ -103,6 +103,8 @@ pub(crate) struct Peer {
     pub(crate) gone: Option<Box<Gone>>,
     /// The run of its entry before it restarted.
     pub(crate) replaced_run: Option<u64>,
+    /// The name in that entry.
+    pub(crate) replaced_name: Option<PeerName>,
     /// Whether the peer was reported as reachable.
     pub(crate) reported: bool,
     /// Whether it was unreachable for so long that its entry may be outdated.
@@ -133,6 +135,7 @@ impl Peer {
             })),
             gone: None,
             replaced_run: None,
+            replaced_name: None,
             reported: false,
             doubted: false,
             shadowed: false,

@@ -76,6 +76,10 @@ impl Newcomers {
             .retain(|id, (name, _)| removal.id != Some(*id) && removal.name.as_ref() != Some(name));
     }
 
+    pub(super) fn has_ended(&self, list: u64) -> bool {
+        self.ends.contains_key(&list)
+    }
+
     /// Learns when lists have ended.
     pub(super) fn note_ends(&mut self, ages: &Ages, now: u64) {
         for (list, age) in ages.iter().take(MAX_ENDS) {

@@ -187,6 +187,33 @@ fn removal_outlasts_the_list_of_another_admin() {
 }
 
 #[test]
+fn list_that_has_ended_never_returns() {
+    let mut first = following(1);
+    remove(&mut first, 1, &[], 10);
+    let mut second = following(1);
+    hear(&mut second, 2, (&first, 1), [10, 10]);
+    second.replace_admin(id(2));
+    remove(&mut second, 2, &[], 20);
+    let current = parts(&second);
+    second.hand_over(&mut signer(2), id(1));
+    second.offer(id(2), parts(&first).1);
+    hear(&mut second, 2, (&first, 1), [30, 30]);
+    assert_eq!(parts(&second), current);
+}
+
+#[test]
+fn host_that_has_joined_again_stays_under_another_admin() {
+    let (mut first, mut other) = (following(1), following(4));
+    remove(&mut first, 1, &[3], 10);
+    first.meet(id(3), &name(3), 20);
+    other.meet(id(3), &name(3), 20);
+    remove(&mut other, 4, &[], 30);
+    first.replace_admin(id(4));
+    hear(&mut first, 1, (&other, 4), [40, 40]);
+    assert!(first.list() == other.list() && first.admits(id(3), &[]));
+}
+
+#[test]
 fn handover_counts_once_and_only_from_the_admin() {
     let (mut first, mut other) = (signed(1, 1), signed(3, 1));
     first.hand_over(&mut signer(1), id(2));

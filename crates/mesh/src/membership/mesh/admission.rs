@@ -278,7 +278,7 @@ impl Mesh {
 
     fn ignores_list(&self) -> bool {
         let members = self.members();
-        self.core.config.is_open && members.list().is_some() && !members.has_barred_anybody()
+        self.core.config.is_open && members.list().is_some() && !members.has_revoked()
     }
 
     fn is_member(&self, entry: &Entry) -> bool {

@@ -144,6 +144,7 @@ impl Mesh {
             return;
         }
         let earlier = peer.replaced_run.replace(before.run);
+        peer.replaced_name = Some(before.name.clone());
         if earlier == Some(peer.entry.run) {
             let mut places = [place(before), place(&peer.entry)];
             places.sort();

@@ -30,13 +30,24 @@ impl Mesh {
     }
 
     pub(super) fn edition(&self) -> Edition {
-        self.policies().map_or(NONE, |own| own.edition())
+        let (me, members) = (self.core.me(), self.members());
+        // This node may have been the admin of a network of its own before it joined.
+        let is_void = |own: &Edition| {
+            own.signer == me && members.admin() != Some(me) && !members.has_handed_over(me)
+        };
+        let own = self.policies().map(|own| own.edition());
+        own.filter(|own| !is_void(own)).unwrap_or(NONE)
+    }
+
+    /// Whether this node is the admin. A restored one is not before it has a list.
+    pub fn may_publish(&self) -> bool {
+        self.core.config.may_publish()
     }
 
     pub(super) fn sign_policies(&mut self, content: Vec<u8>, now: Duration) {
         let me = self.core.me();
         let is_same = |own: &Arc<Statement>| own.edition().signer == me && own.content() == content;
-        if self.members().admin() != Some(me) || self.policies().is_some_and(is_same) {
+        if !self.may_publish() || self.policies().is_some_and(is_same) {
             return;
         }
         if content.len() > MAX_POLICIES {
@@ -60,12 +71,16 @@ impl Mesh {
         let is_from_signer = self.core.neighbours.of(edition.signer) == Some(conn);
         let is_of_admin = self.members().admin() == Some(edition.signer)
             && (edition.serial > own.serial || is_from_signer && edition.signer != own.signer);
+        // The last edition of a former admin counts until the present one has signed any.
+        let is_of_former = self.members().admin() != Some(own.signer)
+            && edition.serial > own.serial
+            && (edition.signer == own.signer || self.members().has_handed_over(edition.signer));
         // A new node may not know its admin yet, or that one is new too and has signed nothing.
         let is_first = own == NONE && self.dialler.has_dialled_target(&self.core, conn);
         if let Some(connection) = self.core.neighbours.get_mut(conn) {
             connection.policies = Some(edition);
         }
-        if is_of_admin || is_first {
+        if is_of_admin || is_of_former || is_first {
             self.set_policies(theirs);
         }
     }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use wire::{PeerId, PeerName};
+use wire::{PeerId, PeerName, Trouble};
 
 use super::Mesh;
 use crate::membership::member_list::Invitation;
@@ -130,7 +130,16 @@ impl Mesh {
         roll.extend(known.iter().map(|(id, name)| (*id, Some(name.clone()))));
 
         let is_named = |name: &Option<PeerName>| name.iter().any(|name| without.contains(name));
-        let named = roll.extract_if(.., |_, name| is_named(name));
+        // Copies of one host take turns in its entry.
+        let is_copy_named = |id: PeerId| {
+            let copies = self
+                .core
+                .conditions
+                .message(Trouble::DuplicateIdentity, id.to_string());
+            let peer = self.core.roster.get(id).filter(|_| copies.is_some());
+            peer.is_some_and(|peer| is_named(&peer.replaced_name))
+        };
+        let named = roll.extract_if(.., |id, name| is_named(name) || is_copy_named(*id));
         let mut removed = Vec::from_iter(named.map(|(id, name)| (Some(id), name)));
         for name in without.iter().cloned().map(Some) {
             if removed.iter().all(|(_, other)| *other != name) {

@@ -353,6 +353,24 @@ fn two_nodes_with_one_identity_are_named_by_others() {
     }
 }
 
+#[test]
+fn removal_bars_a_copy_by_either_name_but_no_renamed_node() {
+    for (runs, is_copy) in [(&[50, 60, 50][..], true), (&[50, 60, 70], false)] {
+        let mut bench = Bench::new(&[]);
+        bench.mesh.core.config.members.set_admin(id(5));
+        let conn = bench.peer(&node(9, 1));
+        for ((version, run), name) in (1000..).zip(runs).zip(["a", "b", "a"]) {
+            let mut entry = entry(8, *run, &[9]);
+            (entry.version, entry.name) = (version, name.parse().unwrap());
+            bench.tell(conn, [entry]);
+        }
+        let (without, private) = (vec!["b".parse().unwrap()], [1; 32]);
+        let change = crate::MemberChange::Sign { without, private };
+        bench.mesh.change_members(change, bench.now).unwrap();
+        assert_eq!(bench.mesh.members().admits(id(8), &[]), !is_copy);
+    }
+}
+
 /// The clone learns it too: its peers replace its connection although it has no other one.
 #[test]
 fn node_whose_connections_are_taken_over_names_the_cause() {
