@@ -209,7 +209,7 @@ async fn serve(
         handover::set_range(&mut succession.terms, settings.ranges);
     }
     fit_ranges(&mut settings).context("read the addresses of the bridge")?;
-    let defaults = choose_way_to_nodes(&mut settings, passwords.are_expected());
+    let defaults = choose_pods_to_nodes(&mut settings, passwords.are_expected());
     let (state, settings) = (StateDir::new(&settings.state_dir), Arc::new(settings));
     let predecessor = succession.predecessor.take();
     trial::defer_files(&state, predecessor.is_some());
@@ -276,7 +276,7 @@ async fn serve(
 }
 
 /// With encryption, pods reach other nodes over the overlay. Returns the defaults that apply.
-fn choose_way_to_nodes(settings: &mut Settings, has_password: bool) -> Defaults {
+fn choose_pods_to_nodes(settings: &mut Settings, has_password: bool) -> Defaults {
     let mut defaults = Defaults::load(&settings.state_dir);
     let encrypts = has_password && settings.encryption != Some(false);
     defaults.encrypts_to_nodes |= !encrypts;

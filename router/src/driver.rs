@@ -703,6 +703,9 @@ impl Driver {
             }
             mesh::Output::Members(members) => {
                 self.state.store(StateFile::Members, members.encode());
+                if let Some(mark) = self.outlets.mark.take_if(|_| members.list().is_some()) {
+                    tokio::task::spawn_blocking(move || members::try_to_mark(&mark));
+                }
                 self.outlets.set_publication(self.node.mesh());
             }
             mesh::Output::Policies(policies) => {

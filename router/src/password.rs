@@ -180,28 +180,31 @@ impl fmt::Debug for Passwords {
 
 impl Passwords {
     /// Reads a file with one password per line, and comments. A line that looks like a comment is a
-    /// password if `is_in_use` says so, because other nodes may have no other.
+    /// password if `is_in_use` says so, because other nodes may have no other. That also gets the
+    /// number of other passwords.
     ///
     /// # Errors
     /// There are no passwords, or too many.
-    pub fn read(path: &Path, is_in_use: impl Fn(&str) -> bool) -> Result<Self, PasswordError> {
+    pub fn read(
+        path: &Path,
+        is_in_use: impl Fn(&str, usize) -> bool,
+    ) -> Result<Self, PasswordError> {
         let failed = |error| PasswordError::Read {
             path: path.to_owned(),
             error,
         };
         let text = named_file::read(path, MAX_FILE).map_err(failed)?;
-        let is_alone = lines(&text).count() == 1;
-        // Only a few are asked for, because that derives their keys.
-        let mut doubts = 0;
-        let lines = lines(&text).filter(|(_, line)| {
-            let is_word = !line.contains(char::is_whitespace);
-            if Mistake::of(line, "") != Some(Mistake::Comment) {
-                return true;
-            }
-            doubts += usize::from(is_alone || is_word);
-            (is_alone && is_word && line.len() >= SHORT)
-                || (is_alone || is_word) && doubts <= MOST && is_in_use(line)
-        });
+        let is_comment = |line: &str| Mistake::of(line, "") == Some(Mistake::Comment);
+        // The first line is the password that 0.4.0 uses. A later one of several words is none.
+        let may_be_in_use =
+            |index: usize, line: &str| index == 0 || !line.contains(char::is_whitespace);
+        let others = lines(&text).filter(|(_, line)| !is_comment(line)).count();
+        let candidates = lines(&text).enumerate();
+        let candidates =
+            candidates.filter(|(index, (_, line))| is_comment(line) && may_be_in_use(*index, line));
+        let candidates = candidates.map(|(_, line)| line).take(MOST);
+        let in_use = Vec::from_iter(candidates.filter(|(_, line)| is_in_use(line, others)));
+        let lines = lines(&text).filter(|line| !is_comment(line.1) || in_use.contains(line));
         Self::of(lines, &format!("the password file {}", path.display()))
     }
 
@@ -210,8 +213,10 @@ impl Passwords {
     /// # Errors
     /// As there.
     pub fn read_for(path: &Path, state_dir: &Path) -> Result<Self, PasswordError> {
-        Self::read(path, |line| {
+        Self::read(path, |line, others| {
+            // Deriving a key takes a moment.
             let stored = stored_keys(state_dir).ok().flatten();
+            let stored = stored.filter(|keys| keys.len() > others);
             stored.is_some_and(|keys| stretch(line).is_ok_and(|key| keys.contains(&key)))
         })
     }
@@ -341,13 +346,13 @@ mod tests {
     #[test]
     fn one_password_or_two() {
         let (_dir, path) = write("correct horse battery\n");
-        let one = Passwords::read(&path, |_| false)
+        let one = Passwords::read(&path, |_, _| false)
             .unwrap()
             .stretch()
             .unwrap();
         assert_eq!(one.len(), 1);
         let (_dir, path) = write("another long password\r\n\ncorrect horse battery");
-        let two = Passwords::read(&path, |_| false)
+        let two = Passwords::read(&path, |_, _| false)
             .unwrap()
             .stretch()
             .unwrap();
@@ -381,7 +386,7 @@ mod tests {
             let mut lines = comments.clone();
             lines.insert(at.index(comments.len() + 1), "a password that is long enough".to_owned());
             let (_dir, path) = write(&lines.join("\n"));
-            let read = Passwords::read(&path, |line| line.contains(' ')).unwrap();
+            let read = Passwords::read(&path, |_, _| false).unwrap();
             proptest::prop_assert_eq!(read.text().to_string(), "a password that is long enough\n");
             proptest::prop_assert_eq!(read.mistake("it"), None);
         }
@@ -392,11 +397,13 @@ mod tests {
         for (text, in_use, expected) in [
             ("#x7Gh\nnew one", "#x7Gh", Some("#x7Gh\nnew one\n")),
             ("# of old", "# of old", Some("# of old\n")),
-            ("#0123456789abcdef", "", Some("#0123456789abcdef\n")),
+            ("# ours\nreal", "# ours", Some("# ours\nreal\n")),
+            ("real\n# ours", "# ours", Some("real\n")),
+            ("################", "", None),
             ("# Ansible managed", "", None),
         ] {
             let (_dir, path) = write(text);
-            let read = Passwords::read(&path, |line| line == in_use).ok();
+            let read = Passwords::read(&path, |line, _| line == in_use).ok();
             assert_eq!(read.map(|all| all.text().to_string()).as_deref(), expected);
         }
     }
@@ -432,13 +439,16 @@ mod tests {
             (&"x".repeat(1025), "1024 bytes"),
         ] {
             let (_dir, path) = write(text);
-            let error = Passwords::read(&path, |_| false).unwrap_err().to_string();
+            let error = Passwords::read(&path, |_, _| false)
+                .unwrap_err()
+                .to_string();
             assert!(
                 error.contains("/password") && error.contains(fault),
                 "{error}"
             );
         }
-        let missing = Passwords::read(Path::new("/nonexistent/password"), |_| false).unwrap_err();
+        let missing =
+            Passwords::read(Path::new("/nonexistent/password"), |_, _| false).unwrap_err();
         assert!(missing.to_string().contains("/nonexistent/password"));
     }
 }

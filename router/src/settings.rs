@@ -293,7 +293,7 @@ pub fn of_service(network: &Network) -> Option<Settings> {
         .or_else(|| state_dir(&given))?;
     let last = stored_in(&StateFile::HostSettings.path(&dir))?;
     let mut last = validate::validate(&last, "node", Vec::new()).ok()?;
-    last.is_of_host = file.is_none_or(|file| file == network.file());
+    last.has_host_files = file.is_none_or(|file| file == network.file());
     Some(last)
 }
 

@@ -371,11 +371,10 @@ fn alert(condition: Trouble) -> String {
 fn metrics_are_documented() {
     const PAGE: &str = "docs/metrics.md";
     let metrics = metrics();
-    let (old, others): (Vec<_>, Vec<_>) = metrics
+    let documented = metrics
         .iter()
-        .filter(|(_, metric)| !metric.help.starts_with("Total of "))
-        .partition(|(_, metric)| metric.help.starts_with("Old name of "));
-    let rows = others.iter().map(|(name, metric)| {
+        .filter(|(_, metric)| !metric.help.starts_with("Total of "));
+    let rows = documented.map(|(name, metric)| {
         let labels: Vec<_> = metric
             .labels
             .keys()
@@ -388,19 +387,7 @@ fn metrics_are_documented() {
         "| metric | labels | meaning |\n| --- | --- | --- |\n",
         rows,
     );
-    let rows = old.iter().map(|(name, metric)| {
-        let new = metric.help.trim_start_matches("Old name of ");
-        let (new, unit) = new
-            .split_once(',')
-            .map_or((new, String::new()), |(new, unit)| {
-                (new, format!(",{unit}"))
-            });
-        format!("| `{name}`{unit} | `{new}` |\n")
-    });
-    up_to_date(
-        PAGE,
-        &with_rows(&page, "| old name | new name |\n| --- | --- |\n", rows),
-    );
+    up_to_date(PAGE, &page);
 }
 
 /// Replaces the rows of the table with this header.

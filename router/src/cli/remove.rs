@@ -132,7 +132,7 @@ fn remove(client: &Client, network: &Network, names: &[PeerName]) -> anyhow::Res
     );
     let is_absent = |name: &&PeerName| !before.has(name);
     for name in names.iter().filter(is_absent) {
-        println!("{name} had left already. If it has joined under another name, remove that too.");
+        println!("{name} was gone already. If it has joined under another name, remove that too.");
     }
     report(&members, &flag, |text| println!("{text}"));
     let waiting = free_addresses(client, names, &members)?;
@@ -151,7 +151,14 @@ pub(super) fn sign(
     network: &Network,
     names: Vec<PeerName>,
 ) -> anyhow::Result<Members> {
+    let had_list = client.members()?.has_list;
     let members = client.change_members(&MembersRequest::Remove { names })?;
+    if !had_list {
+        print_error(
+            "this network has a member list now. On each host, run systemctl reload weft, and \
+             replace its backups of /etc/weft: with a former one, the password alone admits a host",
+        );
+    }
     if let Err(error) = keep_mark(network) {
         print_error(format_args!("warning: {error:#}"));
     }

@@ -75,13 +75,13 @@ pub(super) fn run(mut args: Args) -> ExitCode {
     let host_name = nix::unistd::gethostname().unwrap_or_default();
     let host_name = host_name.to_string_lossy();
     let network = settings::network_of(&args.options);
-    let is_of_host = |config: &Option<PathBuf>| {
+    let has_host_files = |config: &Option<PathBuf>| {
         let config = config.as_ref().filter(|path| !path.is_empty());
         config.is_none_or(|path| *path == network.file())
     };
     // The service gets these from systemd. A supervisor checks for a reload, which reads none.
     let mut of_service = BTreeMap::new();
-    if args.check && !args.replace && is_of_host(&args.config) {
+    if args.check && !args.replace && has_host_files(&args.config) {
         of_service = settings::unit_variables(&network);
         args.options = args.options.or(Options::of_variables(&of_service));
         args.config = args
@@ -89,7 +89,7 @@ pub(super) fn run(mut args: Args) -> ExitCode {
             .or(of_service.get("WEFT_CONFIG").map(PathBuf::from));
         password = password.or(of_service.get(password::VARIABLE).map(OsString::from));
     }
-    let is_of_host = is_of_host(&args.config);
+    let has_host_files = has_host_files(&args.config);
     let environment = (!of_service.is_empty()).then(|| settings::environment_file(&network));
     let (before, failure) = origin.failed_reload().unzip();
     let config = before.or(args.config);
@@ -126,7 +126,7 @@ pub(super) fn run(mut args: Args) -> ExitCode {
             return ExitCode::from(EXIT_USAGE);
         }
     };
-    settings.is_of_host = is_of_host;
+    settings.has_host_files = has_host_files;
     // The file may name the network.
     node.take_if(|_| settings.is_second_network());
     if let Some(error) = failure {
@@ -233,9 +233,12 @@ fn check(
     if let Some(file) = &settings.password_file
         && let Err(error) = Passwords::read_for(file, &settings.state_dir)
     {
-        print_error(format_args!(
-            "{error}: create the file, or remove --password-file"
-        ));
+        match file.exists() {
+            true => print_error(error),
+            false => print_error(format_args!(
+                "{error}: create the file, or remove --password-file"
+            )),
+        }
         return ExitCode::from(EXIT_USAGE);
     }
     if let Some(Err(error)) = variable.map(|text| Passwords::parse(&text, password::VARIABLE)) {

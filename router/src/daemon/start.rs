@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -386,6 +387,13 @@ impl Base {
         Ok((switch, left))
     }
 
+    /// The place of the [`members::mark`], if this router has the host's settings.
+    fn mark(&self) -> Option<PathBuf> {
+        let (settings, network) = (&self.settings, &self.settings.network);
+        let is_of_host = settings.has_host_files && !settings.kubernetes && network.file().exists();
+        is_of_host.then(|| members::mark(network))
+    }
+
     fn node_config(
         &self,
         identity: &Identity,
@@ -402,7 +410,10 @@ impl Base {
         mesh.members = members::load(&settings.state_dir);
         mesh.is_open = !has_password || settings.password_transition;
         if has_password && !settings.kubernetes {
-            mesh.needs_list = settings.is_of_host && members::mark(&settings.network).exists();
+            if let Some(mark) = self.mark().filter(|_| mesh.members.list().is_some()) {
+                members::try_to_mark(&mark);
+            }
+            mesh.needs_list = settings.has_host_files && members::mark(&settings.network).exists();
             mesh.policies = published::stored(&settings.state_dir);
             // `weft init` sets no peer, and `weft join` one.
             match &settings.peers[..] {
@@ -414,8 +425,7 @@ impl Base {
                 _ => {}
             }
         }
-        let publication =
-            Publication::new(identity.id, mesh.members.admin(), mesh.policies.clone());
+        let publication = Publication::new(identity.id, mesh.may_publish(), mesh.policies.clone());
         self.inventory.set_publication(publication);
         if settings.discovery {
             mesh.remembered = remembered.addresses().to_vec();
@@ -455,6 +465,7 @@ impl Base {
         let (tests, surveys, traces) = (TestQueue::new(), SurveyQueue::new(), TraceQueue::new());
         let outlets = Outlets {
             ranges: Some(self.settings.ranges),
+            mark: self.mark(),
             forwarder: self.forwarder.clone(),
             conditions: self.conditions.clone(),
             tests: tests.0.clone(),

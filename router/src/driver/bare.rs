@@ -39,6 +39,7 @@ pub fn start_bare(
     let conditions = Conditions::default();
     let (tests, gossip) = TestQueue::new();
     let outlets = Outlets {
+        mark: None,
         ranges: None,
         forwarder: Forwarder::default(),
         conditions: conditions.clone(),

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use control::{ApiError, Member, MembersRequest, Network, first_few};
+use hostnet::errors::ResultExt as _;
 use mesh::{Invitation, KnownNode, MemberChange, MemberError, Members, Mesh};
 use node::Node;
 use wire::PeerName;
@@ -48,6 +49,13 @@ pub(crate) fn keep_mark(network: &Network) -> anyhow::Result<()> {
         fs::write(&file, MARK).with_context(|| format!("cannot write {}", file.display()))?;
     }
     Ok(())
+}
+
+/// Writes a missing [`mark`], unless the service's sandbox forbids it.
+pub(crate) fn try_to_mark(file: &Path) {
+    if !file.exists() {
+        fs::write(file, MARK).ignore("the service's next start or reload writes it");
+    }
 }
 
 /// The members as this node knows them.

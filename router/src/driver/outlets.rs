@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -39,6 +40,8 @@ pub struct Outlets {
     pub traces: TraceQueue,
     /// Gets what other nodes announce, if this node enforces policies.
     pub inventory: Option<Inventory>,
+    /// Where to [mark](super::members::mark) that the network has a member list.
+    pub mark: Option<PathBuf>,
     /// Knows that the driver runs.
     pub loops: Loops,
 }
@@ -72,8 +75,8 @@ impl Outlets {
 
     pub(super) fn set_publication(&self, mesh: &Mesh) {
         if let (Some(inventory), Some(own)) = (&self.inventory, mesh.entries().next()) {
-            let (admin, policies) = (mesh.members().admin(), mesh.policies().cloned());
-            inventory.set_publication(Publication::new(own.id, admin, policies));
+            let (is_admin, policies) = (mesh.may_publish(), mesh.policies().cloned());
+            inventory.set_publication(Publication::new(own.id, is_admin, policies));
         }
     }
 

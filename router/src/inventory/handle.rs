@@ -30,9 +30,9 @@ pub struct Publication {
 
 impl Publication {
     /// As the node `me` sees it.
-    pub fn new(me: PeerId, admin: Option<PeerId>, policies: Option<Arc<Statement>>) -> Self {
+    pub fn new(me: PeerId, is_admin: bool, policies: Option<Arc<Statement>>) -> Self {
         Self {
-            is_admin: admin == Some(me),
+            is_admin,
             is_signed_here: policies.iter().any(|one| one.edition().signer == me),
             policies,
         }

@@ -218,7 +218,7 @@ impl Reconciler for Given {
             return Ok(Vec::new());
         };
         let given = self.keys.given.clone();
-        let is_in_use = move |line: &str| given.iter().any(|given| given.contains(line));
+        let is_in_use = move |line: &str, _| given.iter().any(|given| given.contains(line));
         match spawn_blocking(move || Passwords::read(&file, is_in_use)).await? {
             Ok(now) if self.keys.given.as_ref() == Some(&now) => {}
             Ok(now) => {

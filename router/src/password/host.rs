@@ -18,7 +18,7 @@ pub(crate) enum HostPassword {
     /// Its configuration file names this file.
     File(PathBuf),
     /// The same, but a removed host or the holder of a replaced token may know the password.
-    Spent(PathBuf),
+    Revoked(PathBuf),
     /// It comes from a flag or a variable.
     Elsewhere,
 }
@@ -33,10 +33,10 @@ impl HostPassword {
         let state_dir = Path::new("/var/lib/weft");
         let state_dir = host.as_ref().map_or(state_dir, |host| &host.state_dir);
         let has_keys = StateFile::Keys.path(state_dir).exists();
-        let is_spent = members::load(state_dir).has_barred_anybody();
+        let is_revoked = members::load(state_dir).has_revoked();
         match host.ok().and_then(|host| host.password_file) {
             _ if has_variable => Self::Elsewhere,
-            Some(file) if is_spent => Self::Spent(file),
+            Some(file) if is_revoked => Self::Revoked(file),
             Some(file) => Self::File(file),
             None if has_keys => Self::Elsewhere,
             None => Self::None,
@@ -58,14 +58,14 @@ pub(crate) fn inherit(settings: &mut Settings, host: HostPassword) -> Result<(),
     let is_new = !exists(StateFile::Identity);
     settings.inherits_password = exists(StateFile::Inherited);
     match host {
-        HostPassword::Spent(_) if is_new => {
+        HostPassword::Revoked(_) if is_new => {
             return Err(format!(
                 "this host's password would admit removed hosts and replaced tokens to the new \
                 network: start it with weft init{}, and add the other hosts with weft join",
                 settings.network.flag()
             ));
         }
-        HostPassword::File(file) | HostPassword::Spent(file)
+        HostPassword::File(file) | HostPassword::Revoked(file)
             if is_new || settings.inherits_password =>
         {
             (settings.password_file, settings.inherits_password) = (Some(file), true);
@@ -86,9 +86,8 @@ pub(crate) fn inherit(settings: &mut Settings, host: HostPassword) -> Result<(),
 /// Refuses the first start of a host whose network would admit anyone, unless the settings ask for it.
 pub(crate) fn check_open(settings: &Settings, has_variable: bool) -> Result<(), String> {
     let has_password = has_variable || settings.password_file.is_some();
-    let is_asked = settings.allow_anyone || settings.password_transition;
     let is_new = !StateFile::Identity.path(&settings.state_dir).exists();
-    match is_new && !has_password && !is_asked && !settings.kubernetes {
+    match is_new && !has_password && !settings.allow_anyone && !settings.kubernetes {
         true => Err(format!(
             "this host has no password, so any machine could join its network: run weft init{} to \
             start an encrypted one, or weft join to add this host to one. For a network that is open \
@@ -148,10 +147,10 @@ mod tests {
             (&[identity, inherited], file(), Some(true)),
             (&[identity], file(), Some(false)),
             (&[], HostPassword::None, Some(false)),
-            (&[], HostPassword::Spent("/password".into()), None),
+            (&[], HostPassword::Revoked("/password".into()), None),
             (
                 &[identity, inherited],
-                HostPassword::Spent("/password".into()),
+                HostPassword::Revoked("/password".into()),
                 Some(true),
             ),
             (&[], HostPassword::Elsewhere, None),

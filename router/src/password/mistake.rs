@@ -1,5 +1,5 @@
-//! Finds lines that count as passwords, but were hardly meant as one. They stay valid, because other
-//! nodes may use them.
+//! Finds lines that were hardly meant as a password. All but the comments of a file stay valid,
+//! because other nodes may use them.
 
 /// What is wrong with a line. It never holds the password.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

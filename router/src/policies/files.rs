@@ -52,7 +52,7 @@ impl Directory {
     fn list(&self) -> io::Result<Listing> {
         match self {
             Self::None => Ok(Listing::new()),
-            Self::Optional(path) if !path.try_exists()? => Ok(Listing::new()),
+            Self::Optional(path) if !path.try_exists()? && !path.is_symlink() => Ok(Listing::new()),
             Self::Optional(path) | Self::Named(path) => policy_files::list(path),
         }
     }
@@ -66,6 +66,8 @@ pub(super) struct PolicyFiles {
     directory: Directory,
     files: BTreeMap<PathBuf, File>,
     published: BTreeMap<PathBuf, PublishedFile>,
+    /// Of an own manifest and the admin's with the same name, the one that has changed last applies.
+    versions: BTreeMap<Name, Version>,
     /// Grows when the own files change.
     revision: u64,
     /// Why the directory cannot be read.
@@ -76,6 +78,15 @@ pub(super) struct PolicyFiles {
     is_known: bool,
     /// The files with a condition.
     reported: BTreeSet<String>,
+}
+
+/// What is known about one of the admin's manifests.
+#[derive(Debug, Default)]
+struct Version {
+    /// As it was last seen. `None` at a start, if the own one has applied before.
+    manifest: Option<Value>,
+    /// The own one that is older.
+    outdated: Option<Value>,
 }
 
 /// A file.
@@ -105,7 +116,9 @@ impl PolicyFiles {
                     .push((name.clone(), value.clone()));
             }
         }
+        let own = gathered(&files).0.into_keys();
         Self {
+            versions: own.map(|name| (name.clone(), Version::default())).collect(),
             files,
             is_known: saved.with_files().next().is_some(),
             ..Self::default()
@@ -119,7 +132,7 @@ impl PolicyFiles {
 
     /// Whether any file may have policies.
     pub(super) fn has_any(&self) -> bool {
-        self.error.is_some() || !self.published.is_empty() || self.own_files().next().is_some()
+        self.error.is_some() || !self.published.is_empty() || self.has_own()
     }
 
     fn own_files(&self) -> impl Iterator<Item = (&PathBuf, &File)> {
@@ -131,10 +144,42 @@ impl PolicyFiles {
         self.error.is_none().then_some(self.revision)
     }
 
+    /// Whether the directory has had files when it was last read.
+    pub(super) fn has_own(&self) -> bool {
+        self.own_files().next().is_some()
+    }
+
+    /// Whether the admin has changed a manifest after this host.
+    pub(super) fn is_outdated(&self, name: &Name) -> bool {
+        self.versions
+            .get(name)
+            .is_some_and(|one| one.outdated.is_some())
+    }
+
+    fn note_versions(&mut self) {
+        let (own, _) = gathered(&self.files);
+        let mut before = std::mem::take(&mut self.versions);
+        for (name, theirs) in self.published.values().flat_map(named) {
+            let own = own.get(&name).map(|(_, own)| *own);
+            let own = own.filter(|own| !is_same(own, theirs));
+            let last = before.remove(&name);
+            let unchanged = last.filter(|last| last.manifest.iter().all(|it| is_same(it, theirs)));
+            let version = Version {
+                manifest: Some(theirs.clone()),
+                outdated: match unchanged {
+                    Some(last) => last.outdated.filter(|it| Some(it) == own),
+                    None => own.cloned(),
+                },
+            };
+            self.versions.insert(name, version);
+        }
+    }
+
     /// This host's files, for the other hosts.
     pub(super) fn own(&self) -> impl Iterator<Item = (String, PublishedFile)> {
         self.own_files().map(|(path, file)| {
             let manifests = file.manifests.iter().flatten();
+            let manifests = manifests.filter(|(name, _)| !self.is_outdated(name));
             let published = PublishedFile {
                 manifests: manifests.map(|(_, manifest)| manifest.clone()).collect(),
                 unread: file.unread.clone(),
@@ -205,6 +250,7 @@ impl PolicyFiles {
         if self.is_applied {
             return;
         }
+        self.note_versions();
         let mut problems = self.replace_manifests(enforcement);
         if let Some(error) = &self.error {
             let effect = match self.is_known {
@@ -251,6 +297,7 @@ impl PolicyFiles {
         });
         let of_admin = BTreeMap::from_iter(of_admin);
         let (mut manifests, mut problems) = gathered(&self.files);
+        manifests.retain(|name, _| !self.is_outdated(name));
         for (name, written) in &of_admin {
             manifests.entry(name).or_insert(*written);
         }
@@ -262,8 +309,8 @@ impl PolicyFiles {
             if let Some(scope) = &file.unread {
                 let shown = path.display().to_string();
                 let problem = format!(
-                    "{shown} is invalid, so new containers that it may concern wait: see weft \
-                     status on the admin"
+                    "{shown} is invalid, so new containers that it may concern wait: correct it \
+                     on the admin, or write it there anew"
                 );
                 problems.insert(shown, problem);
                 unread.insert(path.clone(), scope.clone());
@@ -423,6 +470,16 @@ fn unreadable(text: String) -> String {
     Vec::from_iter(documents.iter().map(Value::to_string)).join("\n---")
 }
 
+/// The files of a directory that need not exist, as its host would publish them.
+pub(super) fn read_all(directory: &Path) -> io::Result<BTreeMap<String, PublishedFile>> {
+    let mut all = PolicyFiles {
+        directory: Directory::Optional(directory.to_owned()),
+        ..PolicyFiles::default()
+    };
+    read_changed(all.directory.list()?, &mut all.files);
+    Ok(all.own().collect())
+}
+
 /// The problems of a directory's files, as a start would find them.
 pub fn problems(directory: &Path) -> Vec<String> {
     let mut files = BTreeMap::new();
@@ -528,6 +585,34 @@ mod tests {
                 (1, 1),
                 "{line} lines: {problems:?}"
             );
+        }
+    }
+
+    #[test]
+    fn of_two_namesakes_the_one_that_has_changed_last_applies() {
+        let version = |number: usize| {
+            let text = POLICY.replace("name: a", &format!("name: a, labels: {{v: v{number}}}"));
+            parse(&text).unwrap().0.remove(0)
+        };
+        // Each bit says whether the admin makes the next change. It begins after a restore.
+        for changes in 0..32 {
+            let mut all = PolicyFiles::default();
+            for step in 0..7 {
+                let (name, manifest) = version(step);
+                let is_admins = (changes << 2 | 0b10) >> step & 1 == 1;
+                if is_admins {
+                    all.published.entry("admin:a".into()).or_default().manifests = vec![manifest];
+                } else {
+                    let file = all.files.entry("a".into()).or_default();
+                    file.manifests = Some(vec![(name.clone(), manifest)]);
+                }
+                for _ in 0..2 {
+                    all.note_versions();
+                    assert_eq!(all.is_outdated(&name), is_admins, "{changes:b}, {step}");
+                    let (_, offered) = all.own().next().unwrap();
+                    assert_eq!(offered.manifests.is_empty(), is_admins);
+                }
+            }
         }
     }
 

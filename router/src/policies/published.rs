@@ -3,7 +3,7 @@
 //! They have only the manifests that apply on the admin. Other objects in its files, such as Secrets,
 //! stay there.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io::ErrorKind;
 use std::path::{Component, Path, PathBuf};
@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::unread::Scope;
+use super::{Name, files};
 use crate::settings::Settings;
 use crate::state::{Defaults, StateFile};
 
@@ -34,7 +35,7 @@ pub(super) struct PublishedFile {
     pub(super) manifests: Vec<Value>,
     /// Whom it may concern, if the admin has never read a valid version.
     pub(super) unread: Option<Scope>,
-    /// Whether it is from a former admin. It applies until this one has a file of that name.
+    /// Whether it is from a former admin. Each manifest applies until this one has its own.
     pub(super) is_inherited: bool,
 }
 
@@ -73,17 +74,38 @@ impl Published {
         Ok(packed)
     }
 
-    /// Writes the files that a directory lacks, so that a new admin can edit them. Returns their
-    /// number.
+    /// The files of a new admin, and what they lack of these.
+    pub(super) fn replaced_by(mut self, mut own: BTreeMap<String, PublishedFile>) -> Self {
+        let names = own.values().flat_map(|file| &file.manifests);
+        let names = BTreeSet::from_iter(names.filter_map(|manifest| Name::of(manifest).ok()));
+        for (mut path, mut file) in std::mem::take(&mut self.files) {
+            let is_replaced = |one: &Value| Name::of(one).is_ok_and(|name| names.contains(&name));
+            file.manifests.retain(|manifest| !is_replaced(manifest));
+            file.unread.take_if(|_| own.contains_key(&path));
+            file.is_inherited = true;
+            if !file.manifests.is_empty() || file.unread.is_some() {
+                while own.contains_key(&path) {
+                    path.insert_str(0, "former/");
+                }
+                own.insert(path, file);
+            }
+        }
+        Self { files: own }
+    }
+
+    /// Writes the manifests that a directory lacks, so that a new admin can edit them. Returns the
+    /// number of files.
     ///
     /// # Errors
-    /// A file cannot be written.
-    pub fn write_missing(&self, directory: &Path) -> anyhow::Result<usize> {
+    /// The directory cannot be read, or a file cannot be written.
+    pub fn write_missing(self, directory: &Path) -> anyhow::Result<usize> {
         let mut count = 0;
-        for (name, file) in &self.files {
-            let mut parts = Path::new(name).components();
-            let path = directory.join(name);
-            if !parts.all(|part| matches!(part, Component::Normal(_))) || path.exists() {
+        for (name, file) in self.replaced_by(files::read_all(directory)?).files {
+            let mut parts = Path::new(&name).components();
+            let is_inside = parts.all(|part| matches!(part, Component::Normal(_)));
+            let path = directory.join(&name);
+            // In place of an invalid file, a valid one would let the waiting containers start.
+            if !file.is_inherited || file.unread.is_some() || !is_inside || path.exists() {
                 continue;
             }
             let mut text = "# From the former admin.\n".to_owned();
@@ -112,7 +134,7 @@ pub fn stored(state_dir: &Path) -> Option<Arc<Statement>> {
 pub(super) fn has_files(directory: &Path) -> bool {
     match policy_files::list(directory) {
         Ok(files) => files.values().any(|(role, _)| *role == Role::Manifests),
-        Err(error) => error.kind() != ErrorKind::NotFound,
+        Err(error) => error.kind() != ErrorKind::NotFound || directory.is_symlink(),
     }
 }
 
@@ -159,16 +181,22 @@ mod tests {
             manifests: manifests.clone(),
             ..PublishedFile::default()
         };
-        let names = ["shop/db.yaml", "db.json", "../up.yaml", &outside];
-        let files = names.map(|name| (name.to_owned(), file.clone())).into();
-        let published = Published { files };
-        assert_eq!(published.write_missing(&inside).unwrap(), 2);
-        assert_eq!(published.write_missing(&inside).unwrap(), 0);
-        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
-        for name in &names[..2] {
-            let (read, problems) = parse(&fs::read_to_string(inside.join(name)).unwrap()).unwrap();
-            assert_eq!(problems, [""; 0]);
-            assert_eq!(Vec::from_iter(read.into_iter().map(|one| one.1)), manifests);
-        }
+        let write = |name: &str| {
+            let files = [(name.to_owned(), file.clone())].into();
+            Published { files }.write_missing(&inside).unwrap()
+        };
+        assert_eq!([write("../up.yaml"), write(&outside)], [0, 0]);
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
+
+        // The new admin has other policies in a file of the same name.
+        fs::create_dir(&inside).unwrap();
+        let own = "{apiVersion: v1, kind: Namespace, metadata: {name: own}}";
+        fs::write(inside.join("db.json"), own).unwrap();
+        assert_eq!([write("db.json"), write("db.json")], [1, 0]);
+        let written = fs::read_to_string(inside.join("former/db.json")).unwrap();
+        let (read, problems) = parse(&written).unwrap();
+        assert_eq!(problems, [""; 0]);
+        assert_eq!(Vec::from_iter(read.into_iter().map(|one| one.1)), manifests);
+        assert_eq!(fs::read_to_string(inside.join("db.json")).unwrap(), own);
     }
 }

@@ -24,6 +24,8 @@ use crate::state::{Defaults, PATIENCE, StateDir, StateFile};
 const INTERVAL: Duration = Duration::from_secs(1);
 /// How long a host's own file may differ from the admin's. A tool may be copying it to all hosts.
 const ROLLOUT: Duration = Duration::from_secs(60);
+/// How long a new admin waits for the last policies of the former one, which it may have missed.
+const SUCCESSION: Duration = Duration::from_secs(5);
 /// Most policies that a condition names.
 const NAMED: usize = 3;
 
@@ -51,10 +53,14 @@ pub(crate) fn follow(
             published: (None, Published::default()),
             offered: None,
             differs_since: None,
+            succeeds_since: None,
             can_hand_over,
         });
     }
 }
+
+/// The publication, and the revision of the own files.
+type Inputs = (Option<Edition>, u64);
 
 struct Sources {
     settings: Arc<Settings>,
@@ -67,10 +73,11 @@ struct Sources {
     publication: watch::Receiver<Publication>,
     /// The last publication, decoded.
     published: (Option<Edition>, Published),
-    /// As the admin: the publication and the version of the files that it has last compared, and why
-    /// it could not publish them.
-    offered: Option<((Option<Edition>, u64), Option<String>)>,
+    /// As the admin: what it has last compared, and why it could not publish that.
+    offered: Option<(Inputs, Option<String>)>,
     differs_since: Option<Instant>,
+    /// Since when this host is the admin, while it has the policies of another.
+    succeeds_since: Option<Instant>,
     /// Whether a next router would take over.
     can_hand_over: bool,
 }
@@ -82,7 +89,7 @@ impl Reconciler for Sources {
     const WAITS: Duration = PATIENCE;
 
     fn may_rest(&self) -> bool {
-        self.files.is_settled() && self.differs_since.is_none()
+        self.files.is_settled() && self.differs_since.is_none() && self.succeeds_since.is_none()
     }
 
     fn files(&self) -> Vec<PathBuf> {
@@ -101,24 +108,37 @@ impl Reconciler for Sources {
     async fn run(&mut self) -> Findings {
         let publication = self.publication.borrow_and_update().clone();
         let withheld = self.check_default_directory().await?;
-        let directory = match self.settings.policies.clone() {
-            Some(path) => Directory::Named(path),
-            None => default_directory(&self.settings, self.defaults)
-                .map_or(Directory::None, Directory::Optional),
+        let default = default_directory(&self.settings, self.defaults);
+        let directory = match (self.settings.policies.clone(), default) {
+            (Some(path), _) => Directory::Named(path),
+            // If it vanishes, all hosts keep their policies.
+            (None, Some(path)) if publication.is_admin && self.files.has_own() => {
+                Directory::Named(path)
+            }
+            (None, Some(path)) => Directory::Optional(path),
+            (None, None) => Directory::None,
         };
         self.decode(&publication);
         self.files.read(directory).await;
         self.files.apply(&self.enforcement, &self.conditions);
 
+        let publishes = publication.is_admin && self.settings.admin_policies != Some(false);
+        let succeeds = publishes && publication.policies.is_some() && !publication.is_signed_here;
+        self.succeeds_since = succeeds.then(|| self.succeeds_since.unwrap_or_else(Instant::now));
         let mut unpublished = None;
-        if publication.is_admin && self.settings.admin_policies != Some(false) {
+        if publishes
+            && self
+                .succeeds_since
+                .is_none_or(|since| since.elapsed() >= SUCCESSION)
+        {
             unpublished = self.publish(&publication).await;
+            unpublished = unpublished.or(self.outdated_hosts().await);
         }
         if !self.settings.has_policies && self.files.has_any() {
-            return self.hand_over().await;
+            return self.restart().await;
         }
         self.enforcement.take_publication(publication.edition());
-        let message = unpublished.or(withheld).or(self.compare());
+        let message = unpublished.or(withheld).or(self.align());
         Ok(found([(Trouble::PoliciesDiffer, message)]))
     }
 }
@@ -151,7 +171,7 @@ impl Sources {
         let shown = directory.display().to_string();
         if spawn_blocking(move || has_files(&directory)).await? {
             return Ok(Some(format!(
-                "the files in {shown} do not apply, because they have not before this host's \
+                "the files in {shown} do not apply, because this host has ignored them before its \
                  update: set policies = {shown:?} in {}, or move them away",
                 self.settings.network.file().display()
             )));
@@ -170,12 +190,11 @@ impl Sources {
             .as_ref()
             .is_none_or(|(last, _)| *last != inputs)
         {
-            let mut next = self.published.1.clone();
-            next.files.retain(|_, file| {
-                file.is_inherited |= !publication.is_signed_here;
-                file.is_inherited
-            });
-            next.files.extend(self.files.own());
+            let mut former = self.published.1.clone();
+            former
+                .files
+                .retain(|_, file| file.is_inherited || !publication.is_signed_here);
+            let next = former.replaced_by(self.files.own().collect());
             let error = match next.encode() {
                 Ok(content) => {
                     self.node.publish(content).await;
@@ -191,8 +210,24 @@ impl Sources {
         self.offered.as_ref()?.1.clone()
     }
 
+    /// Names the hosts that cannot take the policies. With `--policies`, they may have copies.
+    async fn outdated_hosts(&self) -> Option<String> {
+        if self.settings.policies.is_some() || self.published.1.files.is_empty() {
+            return None;
+        }
+        let known = self.node.read(|node, now| node.mesh().known(now)).await?;
+        let outdated = known
+            .iter()
+            .filter(|host| host.entry.software.starts_with("0.4."));
+        let names = Vec::from_iter(outdated.map(|host| &host.entry.name));
+        (!names.is_empty()).then(|| {
+            let names = first_few(names, NAMED);
+            format!("this host's policies do not apply on {names}: update weft there")
+        })
+    }
+
     /// The spoof guard and Docker's gate belong to policies, and only a start turns them on.
-    async fn hand_over(&mut self) -> Findings {
+    async fn restart(&mut self) -> Findings {
         let mut is_saved = true;
         for file in [StateFile::Published, StateFile::Defaults] {
             is_saved &= self.state.saved(file, PATIENCE).await.is_ok();
@@ -206,8 +241,8 @@ impl Sources {
         Ok(found([(Trouble::PolicyFiles, Some(message.to_owned()))]))
     }
 
-    /// Returns how the policies here differ from the admin's.
-    fn compare(&mut self) -> Option<String> {
+    /// Begins to follow the admin if that changes nothing. Returns how the policies here differ.
+    fn align(&mut self) -> Option<String> {
         let (edition, published) = &self.published;
         if edition.is_none() || self.settings.admin_policies == Some(false) {
             return None;
@@ -236,10 +271,17 @@ impl Sources {
         let since = self.differs_since.take().unwrap_or_else(Instant::now);
         self.differs_since = (!replaced.is_empty()).then_some(since);
         (self.differs_since?.elapsed() >= ROLLOUT).then(|| {
+            let (older, newer): (Vec<_>, _) = replaced
+                .iter()
+                .partition(|name| self.files.is_outdated(name));
+            let (names, winner) = match newer.is_empty() {
+                true => (older, "The admin's are newer, and apply"),
+                false => (newer, "They are newer, and apply here"),
+            };
             format!(
-                "this host's own files replace the admin's {}: delete the copies here, or set \
-                 admin_policies = \"off\"",
-                first_few(&replaced, NAMED)
+                "this host's own files differ from the admin's in {}. {winner}: delete the copies \
+                 here, or set admin_policies = \"off\"",
+                first_few(names, NAMED)
             )
         })
     }

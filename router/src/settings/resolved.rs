@@ -129,13 +129,13 @@ pub struct Settings {
     pub policies: Option<PathBuf>,
     /// Whether they do, or the start has found policies elsewhere: see [`Self::use_policies`].
     pub has_policies: bool,
-    /// Whether `network_policy` and `spoof_guard` depend on that, because they are not given.
-    pub(super) follows_policies: [bool; 2],
+    /// Which of `network_policy` and `spoof_guard` depend on that, because they are not given.
+    pub(super) follow_policies: Vec<&'static str>,
     /// Whether the admin's policies apply; `None` if [`Defaults`](crate::state::Defaults) decides.
     pub admin_policies: Option<bool>,
     /// Whether the network's other files in `/etc/weft` apply, because no `--config` names another
     /// place.
-    pub is_of_host: bool,
+    pub has_host_files: bool,
     /// The resolvers whose answers count for policies; empty to find them.
     pub policy_resolvers: Vec<IpAddr>,
     /// The bits of connections' marks for [`PolicyRules`](crate::policies::rules::PolicyRules).
@@ -260,13 +260,10 @@ impl Settings {
     /// Turns on what `--policies` turns on, for policies from elsewhere.
     pub fn use_policies(&mut self) {
         self.has_policies = true;
-        if self.follows_policies[0] {
-            self.network_policy = true;
-            self.write("network_policy", "on");
-        }
-        if self.follows_policies[1] {
-            self.spoof_guard = true;
-            self.write("spoof_guard", "on");
+        for key in std::mem::take(&mut self.follow_policies) {
+            self.network_policy |= key == "network_policy";
+            self.spoof_guard |= key == "spoof_guard";
+            self.write(key, "on");
         }
     }
 
@@ -278,7 +275,7 @@ impl Settings {
 
     /// The directory of policies that counts if the settings name none. It need not exist.
     pub fn default_policies(&self) -> Option<PathBuf> {
-        let counts = self.is_of_host && !self.kubernetes && self.policies.is_none();
+        let counts = self.has_host_files && !self.kubernetes && self.policies.is_none();
         counts.then(|| super::beside_file(&self.network, "policies"))
     }
 

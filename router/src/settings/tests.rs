@@ -482,7 +482,7 @@ fn to_toml_round_trips() {
     ] {
         let mut first = settings(line, "").unwrap();
         // The file has a value for each.
-        first.follows_policies = [false; 2];
+        first.follow_policies.clear();
         assert_eq!(settings(&[], first.to_toml()).unwrap(), first, "{line:?}");
     }
 }

@@ -114,9 +114,11 @@ pub(super) fn validate(
         has_policies: policies.is_some(),
         policies,
         admin_policies: v.optional("admin_policies", switch),
-        follows_policies: ["network_policy", "spoof_guard"]
-            .map(|key| judges == "off" && !kubernetes && options.get(key).is_empty()),
-        is_of_host: false,
+        follow_policies: ["network_policy", "spoof_guard"]
+            .into_iter()
+            .filter(|key| judges == "off" && !kubernetes && options.get(key).is_empty())
+            .collect(),
+        has_host_files: false,
         policy_resolvers: v.list("policy_resolvers", resolver),
         policy_marks: v.read("policy_marks", marks),
         spoof_guard: v.read_or("spoof_guard", judges, switch),

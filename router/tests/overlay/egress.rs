@@ -304,7 +304,12 @@ fn pods_leave_under_the_address(site: &Site) {
                 &world.nodes[1].netns,
                 address(world, host, family),
             );
-            assert_eq!(seen, Some(address(world, 1, family)));
+            // With encryption, a node's own address is reached over the overlay.
+            let is_tunnelled = seen == pod.addresses().nth(family) && host == 2;
+            assert!(
+                is_tunnelled || seen == Some(address(world, 1, family)),
+                "{seen:?}"
+            );
         }
         let seen = seen_as(&pod.netns, &world.pods[1].netns, other);
         assert_eq!(seen, pod.addresses().nth(family));

@@ -132,7 +132,7 @@ fn refusals_name_their_cause_and_change_nothing() {
           [ "$(cat 2/etc/weft/*)" = "$2" ]; rm 2/etc/weft/$1; }
         with password another "another network's password" $join $token
         with environment WEFT_PASSWORD=another "another network's password" $join $token
-        with password $'# managed\nanother' 'line 1 of /etc/weft/password .* comment' weft 2 init
+        with password '# managed' /etc/weft/password weft 2 init
         with environment 'WEFT_PASSWORD={{ it }}' placeholder weft 2 init
         with environment 'export WEFT_PASSWORD=another' 'line 1 as NAME=VALUE' weft 2 init
         with weft.toml 'vni = 9' 'has vni 9, but the token has 1' $join $token
@@ -184,7 +184,7 @@ fn what_the_host_used_before_stays_or_is_reported() {
         fails 'name server 10.40.0.53' weft 1 init
         on ip route add 10.41.0.0/16 dev eth0 table 52; on ip rule add priority 5270 lookup 52
         on ip link add weft-vx up type vxlan id 99 dstport 6786
-        weft 1 run 2>log &
+        weft 1 run --allow-anyone 2>log &
         until weft 1 status >said; grep -q 10.40.0.53 said; do kill -0 $!; sleep 0.1; done
         for lost in 'table inet weft' '10.41.0.0/16 in table 52' 'UDP port 6786'; do
           grep "host_displaced.*$lost" said

@@ -25,7 +25,7 @@ fn connects(from: &NetNs, to: IpAddr, port: u16) -> bool {
 #[test]
 #[ignore = "needs namespaces: .ci/run"]
 fn pods_only_reach_router_ports_of_other_pods() {
-    let mut world = cluster(2, 1, &[]);
+    let mut world = cluster(2, 1, &["--metrics-address=[::]:6782"]);
     let bridges = world.nodes.iter().map(|node| {
         let addresses = node.status().unwrap().overlay.bridge_addresses;
         addresses[0].addr()

@@ -95,7 +95,14 @@ impl Side {
     }
 
     fn start(&self, name: &str, peer: &str) -> Router {
-        let args = ["--name", name, "--ipam-init=seed=a,b", "--peer", peer];
+        let args = [
+            "--name",
+            name,
+            "--ipam-init=seed=a,b",
+            "--peer",
+            peer,
+            "--metrics-address=[::]:6782",
+        ];
         let launch = Launch::new(WEFT, self.dir.path(), &args);
         launch.start(&self.node.netns, |_| true).unwrap()
     }

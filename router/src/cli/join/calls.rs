@@ -11,7 +11,7 @@ use crate::host::preflight::listen_address;
 use crate::settings::Settings;
 
 /// Time limit for each step of a caller.
-const PATIENCE: Duration = Duration::from_secs(3);
+const STEP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// This host's mesh port, while no router has it.
 pub(super) struct Calls(TcpListener);
@@ -26,7 +26,7 @@ impl Calls {
     /// A waiting call, in the state of a connection that this host has dialled.
     pub(super) fn take(&self) -> io::Result<TcpStream> {
         let (mut stream, _) = self.0.accept()?;
-        stream.set_read_timeout(Some(PATIENCE))?;
+        stream.set_read_timeout(Some(STEP_TIMEOUT))?;
         stream.read_exact(&mut [0; PREAMBLE_LEN])?;
         stream.write_all(&Channel::turn_around())?;
         // Until the caller begins again, it would drop what follows.
