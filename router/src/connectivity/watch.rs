@@ -72,9 +72,9 @@ pub struct Linked {
 }
 
 impl Linked {
-    /// The node at the other end of a link; `None` if the link does not work. Without `masquerade`,
-    /// packets of pods do not leave the overlay.
-    pub fn of(link: &LinkView, me: &PeerName, masquerade: bool, is_in_use: bool) -> Option<Self> {
+    /// The node at the other end of a link; `None` if the link does not work. `is_outside`: pods
+    /// reach its address outside of the overlay.
+    pub fn of(link: &LinkView, me: &PeerName, is_outside: bool, is_in_use: bool) -> Option<Self> {
         // Results go by name, so the losses to a namesake would count as this node's own.
         if !works(link) || link.name == *me {
             return None;
@@ -85,7 +85,7 @@ impl Linked {
         Some(Self {
             id: link.id,
             name: link.name.clone(),
-            underlay: endpoint.map(|at| at.ip()).filter(|_| masquerade),
+            underlay: endpoint.map(|at| at.ip()).filter(|_| is_outside),
             rtt: round_trip(link),
             is_lossy: is_lossy(link),
             is_in_use,

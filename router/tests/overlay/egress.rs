@@ -305,7 +305,7 @@ fn pods_leave_under_the_address(site: &Site) {
                 address(world, host, family),
             );
             // With encryption, a node's own address is reached over the overlay.
-            let is_tunnelled = seen == pod.addresses().nth(family) && host == 2;
+            let is_tunnelled = seen == pod.addresses().nth(family);
             assert!(
                 is_tunnelled || seen == Some(address(world, 1, family)),
                 "{seen:?}"

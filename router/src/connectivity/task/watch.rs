@@ -29,7 +29,7 @@ use crate::connectivity::watch::{
 use crate::reconcile::changed;
 use crate::rules::packet_rules::SLOW_COMMIT;
 use crate::rules::{IpFamily, LOOPBACK_INDEX, probes};
-use crate::settings::Settings;
+use crate::settings::{PodsToNodes, Settings};
 
 /// Time limit for other nodes to tell their endpoints, on a fast network and on any. Late answers
 /// count in the next turn.
@@ -125,10 +125,15 @@ pub(super) async fn keep_watch(
         };
         let ipsec = is_tracing.then(ipsec_drops);
         let (links, in_use) = next_links(handles, &watch).await;
-        let masquerade = handles.settings.masquerade;
+        // Over the overlay, another node's address is no host outside.
+        let is_outside = handles.settings.masquerade
+            && matches!(
+                handles.settings.pods_to_nodes,
+                PodsToNodes::Auto | PodsToNodes::Underlay
+            );
         let linked = links
             .iter()
-            .filter_map(|link| Linked::of(link, me, masquerade, in_use.contains(&link.id)));
+            .filter_map(|link| Linked::of(link, me, is_outside, in_use.contains(&link.id)));
         let linked: Vec<_> = linked.collect();
         let asked = watch.begin(v4, &linked, started.elapsed());
         let delay = mesh_delay(links.iter().filter(|link| asked.contains(&link.id)));

@@ -364,8 +364,12 @@ fn removal_bars_a_copy_by_either_name_but_no_renamed_node() {
             (entry.version, entry.name) = (version, name.parse().unwrap());
             bench.tell(conn, [entry]);
         }
-        let (without, private) = (vec!["b".parse().unwrap()], [1; 32]);
-        let change = crate::MemberChange::Sign { without, private };
+        // The other peer knows no admin, and would prevent the removal.
+        let without = vec!["b".parse().unwrap(), node(9, 1).name];
+        let change = MemberChange::Sign {
+            without,
+            private: [1; 32],
+        };
         bench.mesh.change_members(change, bench.now).unwrap();
         assert_eq!(bench.mesh.members().admits(id(8), &[]), !is_copy);
     }
