@@ -458,7 +458,7 @@ fn harmful_values_are_refused_with_a_remedy() {
             "set one of them to 0",
         ),
         (
-            "updateStrategy: {rollingUpdate: {maxUnavailable: 0}}",
+            "updateStrategy: {rollingUpdate: {maxSurge: 0, maxUnavailable: 0}}",
             "maxUnavailable",
         ),
     ] {
