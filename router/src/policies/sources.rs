@@ -54,6 +54,7 @@ pub(crate) fn follow(
             offered: None,
             differs_since: None,
             succeeds_since: None,
+            followed: None,
             can_hand_over,
         });
     }
@@ -78,6 +79,9 @@ struct Sources {
     differs_since: Option<Instant>,
     /// Since when this host is the admin, while it has the policies of another.
     succeeds_since: Option<Instant>,
+    /// The publication that this host has had under another admin. If the role returns, it counts as a
+    /// former admin's, because the directory may have been emptied.
+    followed: Option<Edition>,
     /// Whether a next router would take over.
     can_hand_over: bool,
 }
@@ -106,7 +110,11 @@ impl Reconciler for Sources {
     }
 
     async fn run(&mut self) -> Findings {
-        let publication = self.publication.borrow_and_update().clone();
+        let mut publication = self.publication.borrow_and_update().clone();
+        if !publication.is_admin {
+            self.followed = publication.edition();
+        }
+        publication.is_signed_here &= publication.edition() != self.followed;
         let withheld = self.check_default_directory().await?;
         let default = default_directory(&self.settings, self.defaults);
         let directory = match (self.settings.policies.clone(), default) {
@@ -195,6 +203,8 @@ impl Sources {
                 .files
                 .retain(|_, file| file.is_inherited || !publication.is_signed_here);
             let next = former.replaced_by(self.files.own().collect());
+            // The same content gets no new edition.
+            self.followed.take_if(|_| next == self.published.1);
             let error = match next.encode() {
                 Ok(content) => {
                     self.node.publish(content).await;

@@ -315,7 +315,8 @@ impl<'a> Hosts<'a> {
     fn check_policy_with_wiki_on(&self, host: &Host<'_>) {
         host.until("weft status --wait");
         host.run("docker run -d --network weft --name closed -l app=wiki nginx");
-        let get = "--rm --network weft alpine timeout 3 wget -qO- closed";
+        // As the container's first process, wget would ignore the timeout's signal.
+        let get = "--rm --network weft alpine sh -c 'timeout 3 wget -qO- closed && :'";
         for client in self.all() {
             client.until(&format!("docker run -l app=web {get}"));
             client.run(&format!("not docker run {get}"));
